@@ -1,13 +1,18 @@
-"""A computer that is stopped politely on real processes."""
+"""A computer that is stopped on real processes: politely, and whatever hangs."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from computers import Computer, make_group
+from computers import Computer, deploy, everything, make_group, page
+from msgspec.structs import replace
+from patience import eventually
 
+from colla.cli.command import is_running
 from colla.client import types
 
 pytestmark = [pytest.mark.cluster]
@@ -45,3 +50,50 @@ async def test_who_follows_the_notices_holds_up_no_goodbye(tmp_path: Path) -> No
     finally:
         for computer in computers:
             computer.unplug()
+
+
+DEAF = """
+import http.server, os, signal
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT"]), bind="127.0.0.1")
+"""
+
+
+@pytest.mark.parametrize(
+    ("hung", "said"),
+    [("colla.environments", "waiting for what runs here"), ("colla.node", "waiting for the node to answer")],
+)
+async def test_down_ends_whatever_hangs_and_says_what_it_waits_for(
+    tmp_path: Path, hung: str, said: str
+) -> None:
+    computer = Computer(tmp_path, "attic")
+    computer.found("choir", "hashing", replace(everything(("process",)), unsandboxed=True))
+    (app := tmp_path / "app").mkdir()
+    (app / "app.py").write_text(DEAF)
+    try:
+        await computer.up()
+        await deploy(computer, app, "deaf", 1, environment="process", command=("python3", "app.py"))
+        await eventually(lambda: page(computer, "deaf"))
+        processes = computer.marked()
+        next(one for one in processes if hung in one.cmdline()).suspend()
+        command = [sys.executable, "-m", "colla", "down", "--home", str(computer.home)]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        assert done.returncode == 0 and said in done.stderr, done.stderr
+        await eventually(lambda: not any(is_running(one.pid) for one in processes), "nothing is left")
+        await computer.up()
+        await eventually(lambda: page(computer, "deaf"))
+    finally:
+        computer.unplug()
+
+
+def test_a_thread_that_never_returns_keeps_no_process(tmp_path: Path) -> None:
+    """As one that waits for a disk."""
+    program = f"""
+import pathlib, threading
+from colla.node import last_seconds
+last_seconds.PROCESS_BY_S = 0.1
+threading.Thread(target=threading.Event().wait).start()
+last_seconds.end_process_soon(pathlib.Path({str(tmp_path)!r}))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.returncode == 0 and "something hangs" in done.stderr

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -14,15 +17,18 @@ import typer
 from colla.cli.command import COMPUTER_PANEL, Here, YesOption, command, until, wait_for_end
 from colla.cli.contributing import EVERYBODY, Gives, decide, describe, inspect_computer
 from colla.cli.output import count_text
+from colla.cli.up import kill
 from colla.client.client import Client
-from colla.client.home import LEFT_FOLDER, LOG_NAME, put_aside
+from colla.client.home import LEFT_FOLDER, LOG_NAME, PID_NAME, STOPPING, put_aside
 from colla.client.types import ContributeAnswer
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.text import clean
 
-STOP_TIMEOUT_S = 30.0
-LEAVE_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 8.0
+"""A node ends by itself before that (`node/last_seconds.py`), unless nothing runs in it any more."""
+KILL_TIMEOUT_S = 1.0
+ANSWER_SOON_S = 1.5
 DRAIN_TIMEOUT_S = 120.0
 LOG_CHUNK_BYTES = 64 * 1024
 LOG_LOOK_S = 0.2
@@ -35,20 +41,72 @@ async def down(
         typer.Option("--keep-replicas", help="Let the replicas here run on; `colla up` finds them again."),
     ] = False,
 ) -> None:
-    """Stop this computer's node. It says goodbye, so that the group replaces its replicas at once."""
-    async with here.client() as client:
-        node = await client.node()
-        with here.out.progress(f"{node.name} says goodbye"):
-            await client.shut_down(keep_replicas=keep_replicas)
-            await _ended(node.pid)
-    here.out.result({"stopped": node.name}, f"{node.name} has stopped. `colla up` starts it again.")
+    """Stop this computer's node. It says goodbye, so that the group replaces its replicas at once.
+
+    Takes ten seconds at most, and says what it waits for; what hangs is killed.
+    """
+    folder, until_s = here.folder(), time.monotonic() + STOP_TIMEOUT_S
+    name = f"The node of {folder.name}"
+    silent = asyncio.get_running_loop().call_later(
+        ANSWER_SOON_S, here.out.note, "waiting for the node to answer"
+    )
+    with _passing_on(here), here.out.progress("saying goodbye"):
+        try:
+            async with asyncio.timeout(STOP_TIMEOUT_S), here.client() as client:
+                node = await client.node()
+                name, pid = node.name, node.pid
+                await client.shut_down(keep_replicas=keep_replicas)
+        except TimeoutError:
+            pid = _silent_node(folder)
+        finally:
+            silent.cancel()
+        await _ended(here, pid, until_s - time.monotonic(), keep_replicas=keep_replicas)
+    here.out.result({"stopped": name}, f"{name} has stopped. `colla up` starts it again.")
 
 
-async def _ended(pid: int, timeout_s: float = STOP_TIMEOUT_S) -> None:
-    if not await wait_for_end(pid, timeout_s):
-        raise CollaError(
-            "timeout", f"The node has not stopped yet (process {pid}).", "Look with `colla log -f`."
-        )
+def _silent_node(folder: Path) -> int:
+    """The process that holds the socket and does not answer: it wrote down its id before it listened."""
+    try:
+        return int((folder / PID_NAME).read_text())
+    except (OSError, ValueError):
+        hint = "Find it with `pgrep -af colla.node`, and kill it."
+        raise CollaError("timeout", "The node does not answer, and its process is not known.", hint) from None
+
+
+async def _ended(here: Here, pid: int, timeout_s: float, *, keep_replicas: bool = False) -> None:
+    if await wait_for_end(pid, timeout_s):
+        return
+    here.out.warn("The node hangs, and is killed. Nothing that it has confirmed is lost.")
+    kill(here.folder(), pid, keep_replicas=keep_replicas)
+    if not await wait_for_end(pid, KILL_TIMEOUT_S):
+        hint = "It ends when the system lets it; `dmesg` tells of a disk that hangs."
+        raise CollaError("timeout", f"The node was killed, and is still there (process {pid}).", hint)
+
+
+@contextmanager
+def _passing_on(here: Here) -> Iterator[None]:
+    """Say what the node waits for: by its log, since its API is closed first."""
+    path = here.folder() / LOG_NAME
+    position = path.stat().st_size if path.exists() else 0
+
+    def look() -> None:
+        nonlocal position
+        position, lines = _read_from(path, position) if path.exists() else (0, [])
+        for line in lines:
+            if said := line.partition(STOPPING)[2]:
+                here.out.note(said)
+
+    async def follow() -> None:
+        while True:
+            await asyncio.sleep(LOG_LOOK_S)
+            look()
+
+    following = asyncio.create_task(follow())
+    try:
+        yield
+    finally:
+        following.cancel()
+        look()
 
 
 async def log(
@@ -236,9 +294,9 @@ async def leave(
             f"{node.name} leaves {node.group_name}: it stops, and its keys and files here are {fate}."
         )
         here.confirm("Leave?", yes)
-        with here.out.progress("replicas move to other computers, then goodbye"):
+        with _passing_on(here), here.out.progress("replicas move to other computers, then goodbye"):
             await client.leave(now=now, anyway=anyway)
-            await _ended(node.pid, LEAVE_TIMEOUT_S)
+            await _ended(here, node.pid, STOP_TIMEOUT_S)
     kept = None
     if delete:
         shutil.rmtree(folder)

@@ -243,6 +243,13 @@ async def _stop(folder: Path) -> None:
             await wait_for_end(pid, STOP_TIMEOUT_S)
 
 
+def kill(folder: Path, pid: int, *, keep_replicas: bool) -> None:
+    """Kill a node that hangs, and what it runs unless that shall be kept."""
+    from colla.node.last_seconds import kill_node
+
+    kill_node(folder.absolute(), pid, keep_replicas=keep_replicas)
+
+
 def _say_ready(here: Here, folder: Path, node: NodeReport | None, contribution: Contribution) -> None:
     out = here.out
     if out.json:

@@ -17,6 +17,9 @@ from colla.model.errors import CollaError
 HOME_VARIABLE = "COLLA_HOME"
 SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
+PID_NAME = "node.pid"
+STOPPING = "stopping: "
+"""What a node says in its log behind this, `colla down` and `colla leave` pass on."""
 LEFT_FOLDER = "left"
 
 

@@ -486,6 +486,18 @@ class EnvironmentClient:
             kill(self._process)
         await self.detach()
 
+    async def kill_if_hung(self, timeout_s: float) -> bool:
+        """Let go, after a `shut_down` that was not waited for. A program that still answers finishes by itself, since only it can
+        end what an engine runs for it; one that does not is killed with its replicas, and True is returned."""
+        try:
+            await self._call_once("health", Health, timeout_s=timeout_s)
+        except (_Gone, EnvironmentFault):
+            await asyncio.to_thread(self._folder.kill_all)
+            return True
+        finally:
+            await self.detach()
+        return False
+
 
 def _from_problem(problem: Problem) -> EnvironmentFault:
     return EnvironmentFault(problem.code, problem.message, problem.hint, retryable=problem.retryable)

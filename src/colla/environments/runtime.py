@@ -121,6 +121,19 @@ class RuntimeFolder:
         with suppress(OSError):
             sockets.rmdir()
 
+    def kill_all(self) -> None:
+        """Kill the program of this folder and its replicas, without asking it: for one that hangs.
+
+        Each is known by its last argument: the program by this folder, a bridge, which outlives it, by its replica.
+        """
+        replicas = [place.path.name for place in self.places()]
+        for process in psutil.process_iter(["cmdline"]):
+            words = process.info["cmdline"] or [""]
+            is_bridge = words[-1] in replicas and any("bridge.main" in word for word in words)
+            is_program = words[-2:] == ["--runtime", str(self.path)]
+            if (is_bridge or is_program) and (found := Identity.of(process.pid)):
+                kill_tree(found)
+
     def place(self, replica: ReplicaId) -> Place:
         """The files of one replica, which need not exist yet."""
         return Place(self.replicas / replica.hex(), self.sockets / f"{replica.hex()[:SOCKET_NAME_HEX]}.sock")
@@ -381,7 +394,8 @@ def tree(process: Identity) -> list[psutil.Process]:
 def kill_tree(process: Identity) -> None:
     """Kill everything below the process, then itself: while it lives, orphans come to it and can be found."""
     for _ in range(KILL_PASSES_MAX):
-        below = tree(process)[1:]
+        # The dead stay in the tree for as long as a parent that hangs does not wait for them.
+        below = [one for one in tree(process)[1:] if Identity.of(one.pid)]
         if not below:
             break
         for one in below:

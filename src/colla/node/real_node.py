@@ -21,7 +21,7 @@ import msgspec
 import colla
 from colla.access.forwards import Forwards
 from colla.access.tunnels import serve_tunnel
-from colla.client.home import put_aside
+from colla.client.home import PID_NAME, put_aside
 from colla.core.contract.bounds import Config
 from colla.core.contract.codec import UnknownMessage
 from colla.core.contract.effects import Notice
@@ -42,6 +42,7 @@ from colla.environments.runtime import raise_open_files
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, NodeId
+from colla.node import last_seconds
 from colla.node.api import ROUTES
 from colla.node.api.routes import Api
 from colla.node.attached_programs import AttachedPrograms
@@ -49,6 +50,7 @@ from colla.node.chores import Chores
 from colla.node.durable_files import check_room
 from colla.node.files import Files
 from colla.node.group_folder import Joining, add_founding
+from colla.node.last_seconds import LastSeconds
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
 from colla.node.links.discovery import Discovery
@@ -79,6 +81,7 @@ CONTACT_S = 10.0
 RESEAL_EVERY_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
 LEAVE_WAIT_S = 30.0
+DEPART_WAIT_S = 10.0
 
 
 class Node:
@@ -129,7 +132,7 @@ class Node:
         self.links.tell_address(settings.now.contribution.address)
         if settings.now.port != self.links.port:
             settings.change(port=self.links.port)
-        run_folder = self.folder / "run"
+        run_folder = self.folder / last_seconds.RUN_FOLDER
         self.replicas = Replicas(
             run_folder,
             self.objects,
@@ -221,6 +224,7 @@ class Node:
         """Live until `stop_wanted`; then say goodbye and close everything."""
         spawn, settings = self._chores.spawn, self.settings.now
         gives = settings.contribution
+        last: LastSeconds | None = None
         try:
             await self.group_door.open()
             await self.ways_door.open()
@@ -246,21 +250,36 @@ class Node:
             stopping.cancel()
             if running.done():
                 running.result()
-            await self._goodbye(running)
+            last = LastSeconds()
+            log.info("the node stops")
+            await last.wait_for("requests that are under way", self._close_doors(), last_seconds.DOORS_BY_S)
+            await last.wait_for(
+                "the goodbye, and the disk", self._goodbye(running), last_seconds.GOODBYE_BY_S
+            )
         finally:
-            await self._chores.end()
-            self.notices.close()
-            await self.replicas.close(keep_replicas=self.keep_replicas)
-            await self._stack.aclose()
+            await self._close(last or LastSeconds())
 
-    async def _goodbye(self, running: asyncio.Task[None]) -> None:
+    async def _close(self, last: LastSeconds) -> None:
+        self._chores.cancel()
+        self.notices.close()
+        grace_s = last.left_s(last_seconds.REPLICAS_BY_S)
+        await last.wait_for(
+            f"what runs here to end ({', '.join(self.replicas.kinds())})",
+            self.replicas.close(keep_replicas=self.keep_replicas, grace_s=grace_s),
+            last_seconds.ENVIRONMENTS_BY_S,
+        )
+        await last.wait_for("transfers to break off", self._chores.settle(), last_seconds.ENVIRONMENTS_BY_S)
+        await last.wait_for("links and files to close", self._stack.aclose(), last_seconds.FILES_BY_S)
+
+    async def _close_doors(self) -> None:
         # Followers wait for ever: closing the API waits for them in vain, while the group is told of nothing.
         self.notices.close()
         self.asking.refuse_all(
             CollaError("not_running", "This computer's node stops.", "Start it with `colla up`.")
         )
-        await self.api.close()
-        await self.gateway.close()
+        await asyncio.gather(self.api.close(), self.gateway.close())
+
+    async def _goodbye(self, running: asyncio.Task[None]) -> None:
         self.runner.post(StopRequested())
         # The agents repeat their goodbye for a moment, in case that a datagram is lost.
         await asyncio.wait({running}, timeout=Config().goodbye_s)
@@ -293,16 +312,18 @@ class Node:
         """
         if self.core.joined:
             self.core.administering.leave(now(), anyway=anyway)
-        if not at_once:
-            await self.asking.ask(Contribute(msgspec.structs.replace(self.core.contribution, draining=True)))
-            await self.replicas.emptied(LEAVE_WAIT_S)
+        if not at_once and self.core.setting.others():
+            await LastSeconds().wait_for("what runs here to move to others", self._drain(), LEAVE_WAIT_S)
         if self.core.joined:
-            try:
-                await self.asking.ask(Depart(anyway))
-            except CollaError as error:
-                # The owner leaves in any case; others see a computer that is down, and may retire it.
-                log.warning("the group was not told: %s", error)
+            # The owner leaves in any case; others then see a computer that is down, and may retire it.
+            await LastSeconds().wait_for(
+                "the group to be told", self.asking.ask(Depart(anyway)), DEPART_WAIT_S
+            )
         self.stop_wanted.set()
+
+    async def _drain(self) -> None:
+        await self.asking.ask(Contribute(msgspec.structs.replace(self.core.contribution, draining=True)))
+        await self.replicas.emptied(LEAVE_WAIT_S)
 
     # -- what is to be done now and then --------------------------------------------------------------------
 
@@ -402,11 +423,13 @@ async def run_node(folder: Path) -> int:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.stop_wanted.set)
-    (folder / "node.pid").write_text(f"{os.getpid()}\n")
+    wanted = asyncio.create_task(node.stop_wanted.wait())
+    wanted.add_done_callback(lambda _: last_seconds.end_process_soon(folder))
+    (folder / PID_NAME).write_text(f"{os.getpid()}\n")
     try:
         await node.run()
     finally:
-        (folder / "node.pid").unlink(missing_ok=True)
+        (folder / PID_NAME).unlink(missing_ok=True)
     if node.put_aside:
         put_aside(folder)
     return 0

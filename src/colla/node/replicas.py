@@ -21,6 +21,7 @@ from blake3 import blake3
 
 from colla.access.interface import TunnelError
 from colla.access.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
+from colla.client.home import STOPPING
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
     EnvironmentsChanged,
@@ -37,7 +38,7 @@ from colla.core.contract.events import (
     SurveyFailed,
 )
 from colla.environments import protocol
-from colla.environments.executor_side import EnvironmentClient
+from colla.environments.executor_side import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId, parse_hex, short
 from colla.model.service import SignedSpecification
@@ -48,6 +49,8 @@ log = logging.getLogger(__name__)
 REATTACH_FIRST_S = 0.5
 REATTACH_MAX_S = 30.0
 """Pauses between attempts to bring an environment program back."""
+ANSWER_WAIT_S = 0.7
+"""How long a node that stops waits for an answer of an environment."""
 PROGRESS_EVERY_S = 5.0
 """How often the log is told of a preparation that takes long."""
 
@@ -179,15 +182,16 @@ class Replicas:
         """The kinds that are attached and healthy now."""
         return tuple(sorted(self._clients))
 
-    async def close(self, *, keep_replicas: bool) -> None:
-        """Let go of the environments; their replicas go on only when they shall be kept."""
+    async def close(self, *, keep_replicas: bool, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
+        """Let go of the environments, all at once; their replicas go on when they shall be kept, else have `grace_s` to end."""
         for kind in list(self._keepers):
             await self._end_keeper(kind)
-        for client in list(self._clients.values()):
-            if keep_replicas:
-                await client.detach()
-            else:
-                await client.shut_down()
+        await asyncio.gather(
+            *(
+                client.detach() if keep_replicas else _shut_down(kind, client, grace_s)
+                for kind, client in self._clients.items()
+            )
+        )
         self._clients.clear()
 
     # -- effects --------------------------------------------------------------------------------------------
@@ -435,6 +439,15 @@ class Replicas:
                 if not any((known.kind, known.object) == (kind, path.name) for known in self._known.values()):
                     await self._store.remove_materialised(path)
         self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
+
+
+async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> None:
+    try:
+        await asyncio.wait_for(client.shut_down(grace_s), grace_s + ANSWER_WAIT_S)
+    except TimeoutError:
+        killed = await client.kill_if_hung(ANSWER_WAIT_S)
+        fate = "did not answer, and was killed" if killed else "needs longer, and ends by itself"
+        log.warning("%sthe environment %s %s", STOPPING, kind, fate)
 
 
 def _lacking(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> str:

@@ -219,13 +219,17 @@ def test_down_waits_until_the_process_is_gone(colla: Colla, node: Any, samples: 
     assert node.bodies("POST shut-down") == [{"keep_replicas": True}]
 
 
-def test_down_tells_when_it_does_not_stop(
+def test_down_kills_a_node_that_does_not_stop(
     colla: Colla, node: Any, samples: Any, process: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("colla.cli.computer._ended.__defaults__", (0.0,))
+    monkeypatch.setattr("colla.cli.computer.STOP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("colla.cli.computer.KILL_TIMEOUT_S", 60.0)
+    (node.folder / "node.pid").write_text(str(process.pid))
     node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
     node.answer("POST shut-down", {})
-    assert colla("down").exit_code == 5
+    result = colla("down")
+    assert result.exit_code == 0 and "is killed" in result.stderr
+    assert process.wait() == -9
 
 
 def test_leaving_is_confirmed_and_puts_the_folder_aside(colla: Colla, node: Any, home: Path) -> None:
