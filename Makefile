@@ -6,7 +6,7 @@ INSTALLED := .venv/.installed
 PYTHON ?= python3
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check same format reference bench fuzz chaos paper scale hunt lock clean
+.PHONY: help demo test check same format reference bench fuzz chaos paper scale hunt soak lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -53,6 +53,9 @@ scale: $(INSTALLED) ## what groups of ten to a thousand nodes cost, and how quic
 
 hunt: $(INSTALLED) ## thousands of small worlds of membership changes under partitions (ARGS="--count 10000")
 	@nice -n 19 $(BIN)/python -m lab membership $(ARGS)
+
+soak: $(INSTALLED) ## an hour of real nodes under random faults and silent connections (ARGS="--minutes 5")
+	@$(BIN)/python benchmarks/_soak.py $(ARGS)
 
 lock: $(INSTALLED) ## resolve requirements.lock again after a change of pyproject.toml (UPGRADE=1: newest versions)
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)

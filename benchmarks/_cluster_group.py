@@ -58,9 +58,10 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 class Asker:
-    """Asks one service through the gateway every `INTERVAL_S`, whether or not earlier requests were answered."""
+    """Asks one service through the gateway every `interval_s`, whether or not earlier requests were answered."""
 
-    def __init__(self, gateway: str, name: str) -> None:
+    def __init__(self, gateway: str, name: str, interval_s: float = INTERVAL_S) -> None:
+        self._interval_s = interval_s
         self._url, self._headers = f"http://{gateway}/", {"Host": f"{name}.localhost"}
         self.asked: list[Asked] = []
         self.first_s: dict[str, float] = {}
@@ -88,7 +89,7 @@ class Asker:
                     one = asyncio.create_task(self._ask(session))
                     self._open[one] = None
                     one.add_done_callback(lambda done: self._open.pop(done, None))
-                due_s = max(due_s + INTERVAL_S, time.monotonic() - 1.0)
+                due_s = max(due_s + self._interval_s, time.monotonic() - 1.0)
                 await asyncio.sleep(max(0.0, due_s - time.monotonic()))
         finally:
             await asyncio.gather(*self._open, return_exceptions=True)
