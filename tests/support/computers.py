@@ -41,6 +41,7 @@ class Computer:
         self.name = name
         self.home = base / name
         self.prefix = list(prefix)
+        self.python = sys.executable
         self.folder = Path()
         self.process: subprocess.Popen[bytes] | None = None
         self._mark = f"{MARK}={self.home}"
@@ -61,7 +62,7 @@ class Computer:
         """Start the node's process."""
         log = (self.home / "test.log").open("ab")
         environment = dict(os.environ) | {MARK: str(self.home)}
-        command = [*self.prefix, sys.executable, "-m", "colla", "up", "--home", str(self.home)]
+        command = [*self.prefix, self.python, "-m", "colla", "up", "--home", str(self.home)]
         self.process = subprocess.Popen(
             command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
         )

@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from colla.cli.command import COMPUTER_PANEL, Here, YesOption, command, until, wait_for_end
-from colla.cli.contributing import EVERYBODY, Gives, decide, describe, inspect_computer
+from colla.cli.contributing import EVERYBODY, Gives, decide, describe, inspect_computer, warn_of_unbounded
 from colla.cli.output import count_text
 from colla.cli.up import kill
 from colla.client.client import Client
@@ -172,6 +172,7 @@ async def contribute(here: Here, gives: Gives) -> None:
             return
         answer = await client.contribute(decide(gives, now, inspect_computer(here.home)))
         await _warn_of_strangers(here, client, gives.members or [])
+        await warn_of_unbounded(here.out, client, answer.contribution)
     if here.out.json:
         here.out.answer(answer)
         return

@@ -18,13 +18,15 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
-from colla.cli.command import understood
+from colla.cli.command import understood, until
 from colla.cli.output import GIB, Output, list_text, parse_pairs, parse_size, size_text
+from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
 from colla.model.service import KIND_PATTERN
 
 DISK_BYTES_REASONABLE = 10_000_000_000
 BUILT_IN = ("static", "process", "wasm", "container")
+ENVIRONMENTS_WAIT_S = 20.0
 PANEL = "What this computer gives"
 EVERYBODY, NONE = "everybody", "none"
 
@@ -411,6 +413,23 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
         ("address", contribution.address or "as it finds out itself"),
         ("now", "paused" if contribution.paused else "draining" if contribution.draining else "open"),
     ]
+
+
+async def warn_of_unbounded(out: Output, client: Client, given: Contribution) -> None:
+    """Say which environments will run no programs of strangers here; they know it once they have started."""
+    if all(kind in ("static", "wasm") for kind in given.environments):
+        return
+    reports = await until(
+        client.environments,
+        lambda found: all(one.attached or one.problem or not one.given for one in found),
+        ENVIRONMENTS_WAIT_S,
+    )
+    for report in reports:
+        if report.refuses_strangers:
+            out.warn(
+                f"Nothing on this computer bounds all that a program in `{report.kind}` takes (`colla environment list`). So it runs "
+                "only yours, and those of members whom you name with --for; others get static and wasm only."
+            )
 
 
 def ask_contribution(out: Output, computer: Computer) -> Contribution:

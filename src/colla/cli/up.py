@@ -25,7 +25,15 @@ import msgspec
 import typer
 
 from colla.cli.command import COMPUTER_PANEL, GROUP_PANEL, TRY_PANEL, Here, command, until, wait_for_end
-from colla.cli.contributing import Gives, ask_contribution, decide, describe, inspect_computer, reasonable
+from colla.cli.contributing import (
+    Gives,
+    ask_contribution,
+    decide,
+    describe,
+    inspect_computer,
+    reasonable,
+    warn_of_unbounded,
+)
 from colla.cli.use import page_url, show_page
 from colla.client.client import Client
 from colla.client.home import LOG_NAME, groups
@@ -161,6 +169,7 @@ async def create(
         raise
     _say_ready(here, folder, node, contribution)
     async with Client(folder) as client:
+        await warn_of_unbounded(here.out, client, contribution)
         await show_page(here, client, page_url(node.gateway))
 
 
@@ -211,6 +220,8 @@ async def join(
             shutil.rmtree(folder, ignore_errors=True)
         raise
     _say_ready(here, folder, node, contribution)
+    async with Client(folder) as client:
+        await warn_of_unbounded(here.out, client, contribution)
 
 
 async def _wait_until_joined(folder: Path, timeout_s: float, tell: Callable[[str], None]) -> NodeReport:

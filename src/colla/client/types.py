@@ -602,7 +602,7 @@ class EnvironmentReport(msgspec.Struct, frozen=True):
     """An execution environment of this computer. `command` is empty when it is built in; `given` tells whether the
     contribution names it, `attached` whether its program works now, and `problem` why not. `not_contained` says what it does
     not keep a program from, as ends of sentences; `secrets_kept` who else writes services' secrets to this computer's disk, if
-    anybody does.
+    anybody does. It `refuses_strangers` where nothing bounds the memory or the processes of their programs.
     """
 
     kind: str
@@ -618,6 +618,7 @@ class EnvironmentReport(msgspec.Struct, frozen=True):
     needs_consent: str
     not_contained: tuple[str, ...] = ()
     secrets_kept: str = ""
+    refuses_strangers: bool = False
 
 
 class AttachRequest(msgspec.Struct, frozen=True):

@@ -441,9 +441,13 @@ class Core:
 
     @hears(EnvironmentsChanged)
     def _attach(
-        self, kinds: tuple[str, ...], isolation: tuple[tuple[str, str], ...], now: Instant
+        self,
+        kinds: tuple[str, ...],
+        isolation: tuple[tuple[str, str], ...],
+        unbounded: tuple[str, ...],
+        now: Instant,
     ) -> list[Conclusion]:
-        self.own.attach(kinds, isolation)
+        self.own.attach(kinds, isolation, unbounded)
         return [ContributionChanged()]
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from colla.environments import program
+from colla.environments.control_groups import enter_user_scope
 from colla.environments.process import ProcessDriver
 from colla.environments.program import Driver
 from colla.environments.protocol import EnvironmentFault
@@ -70,6 +71,8 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     if options.runtime is None:
         parser.error("--runtime is needed")
+    if options.kind == "process" and arguments is None:
+        enter_user_scope()
     try:
         return asyncio.run(run(options.kind, options.runtime, options.isolation))
     except (EnvironmentFault, OSError) as error:

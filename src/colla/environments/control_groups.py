@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -34,6 +35,26 @@ FREEZING: Final = {
     2: (("cgroup.procs", "cgroup.freeze", "cgroup.events"), ("1", "0", "frozen 1")),
 }
 """By version: the files to enter a group, to freeze it and to see whether it is; what to write, and what is then read."""
+SCOPE: Final = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--property=Delegate=yes", "--")
+IN_SCOPE: Final = "COLLA_IN_SCOPE"
+ROOT: Final = Path("/sys/fs/cgroup")
+OWN: Final = Path("/proc/self/cgroup")
+
+
+def enter_user_scope(root: Path = ROOT, proc: Path = OWN) -> None:
+    """Where this process may make no group that bounds memory, as in a login by SSH, begin it again in a scope that the user's
+    systemd hands over (systemd.io/CGROUP_DELEGATION). Nothing is believed of that: `ControlGroups.find` tries what works then."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):  # No systemd, or none for this user.
+        if os.environ.pop(IN_SCOPE, ""):
+            # Out of the way: a group with processes cannot hand out its controllers.
+            leaf = root / proc.read_text().rpartition("::")[2].strip("/\n") / "environment"
+            leaf.mkdir()
+            (leaf / "cgroup.procs").write_text("0")
+        elif (root / "cgroup.controllers").exists() and "memory_bytes" not in ControlGroups.find(
+            root, proc
+        ).limits:
+            subprocess.run([*SCOPE, "true"], capture_output=True, timeout=PROBE_TIMEOUT_S, check=True)
+            os.execvpe(SCOPE[0], [*SCOPE, sys.executable, *sys.orig_argv[1:]], os.environ | {IN_SCOPE: "1"})
 
 
 class ControlGroups:
@@ -49,9 +70,7 @@ class ControlGroups:
         return tuple(sorted(self.parents))
 
     @classmethod
-    def find(
-        cls, root: Path = Path("/sys/fs/cgroup"), proc: Path = Path("/proc/self/cgroup")
-    ) -> ControlGroups:
+    def find(cls, root: Path = ROOT, proc: Path = OWN) -> ControlGroups:
         """What works on this computer; nothing where control groups are missing or belong to others."""
         try:
             own = dict(line.split(":", 2)[1:] for line in proc.read_text().splitlines())
@@ -172,6 +191,11 @@ class Group:
                     time.sleep(0.002)
                 else:
                     break
+
+    def bounds_memory(self) -> bool:
+        """Whether the kernel holds it to a limit of memory."""
+        names = ("memory.max", "memory.limit_in_bytes")
+        return any((folder / name).exists() for folder in self.folders for name in names)
 
     def ran_out_of_memory(self) -> bool:
         """Whether the kernel killed one of its processes for want of memory."""

@@ -30,8 +30,8 @@ import msgspec
 import psutil
 
 import colla
-from colla.environments import sandbox
-from colla.environments.control_groups import ControlGroups, Group
+from colla.environments import memory_watch, sandbox
+from colla.environments.control_groups import MEMORY_BYTES_MIN, ControlGroups, Group
 from colla.environments.packages import Bundle, PythonPackages
 from colla.environments.program import until_answered
 from colla.environments.protocol import (
@@ -217,6 +217,8 @@ def bridge_config(
         config["scratch_bytes_max"] = SCRATCH_BYTES_MAX
         keeps = spec.specification.keeps or Keeps()
         config["rlimits"]["RLIMIT_FSIZE"] = keeps.bytes_max if spec.data else SCRATCH_BYTES_MAX
+    if isinstance(containment, Bubblewrap) and containment.counts_processes:
+        config["rlimits"]["RLIMIT_NPROC"] = spec.specification.limits.processes
     if isinstance(containment, Landlock):
         written = [place.scratch, *map(Path, spec.data.values())]
         config["fence"] = containment.fence(artifact, written, packages, bool(health.command))
@@ -317,6 +319,8 @@ class ProcessReplica:
         self._release = release
         """Gives back what is shared with other replicas, once this one has ended."""
         self._stop_requested = False
+        self._watched = "memory_bytes" in limits and not group.bounds_memory()
+        self._took_too_much = False
 
     async def until_listening(self) -> None:
         """By the bridge's notes. With LISTEN_FDS the listener is there from the start, as systemd has it; where
@@ -342,7 +346,14 @@ class ProcessReplica:
             await asyncio.sleep(NOTES_POLL_S)
 
     async def until_exit(self) -> Exit:
-        await until_ended(self._processes.bridge)
+        ends = [asyncio.ensure_future(until_ended(self._processes.bridge))]
+        if self._watched:
+            ends.append(asyncio.ensure_future(self._watch_memory()))
+        try:
+            await next(asyncio.as_completed(ends))
+        finally:
+            for end in ends:
+                end.cancel()
         await self._kill()
         if self._child is not None:
             await asyncio.to_thread(self._child.wait)
@@ -351,9 +362,14 @@ class ProcessReplica:
         await asyncio.to_thread(self._release)
         return exit
 
+    async def _watch_memory(self) -> None:
+        bytes_max = max(self._spec.specification.limits.memory_bytes, MEMORY_BYTES_MIN)
+        await memory_watch.until_above(self._processes.bridge, bytes_max)
+        self._took_too_much = True
+
     def _describe_exit(self) -> Exit:
         notes = read_notes(self._place.status)
-        if self._group.ran_out_of_memory():
+        if self._took_too_much or self._group.ran_out_of_memory():
             return Exit(
                 reason="out_of_memory",
                 code=notes.exited,
@@ -525,6 +541,7 @@ class ProcessDriver:
         self._landlock = found if isinstance(found, Landlock) else None
         self._groups = ControlGroups.find()
         self._packages = PythonPackages(folder, self._bubblewrap)
+        limits = _limits_that_hold(found, self._groups)
         self.info = EnvironmentInfo(
             protocol_versions=(PROTOCOL_VERSION,),
             kind="process",
@@ -542,7 +559,7 @@ class ProcessDriver:
             },
             isolation="bubblewrap" if self._bubblewrap else "landlock" if self._landlock else "none",
             network_modes=("isolated",) if found else ("shared",),
-            limits_enforced=self._groups.limits,
+            limits_enforced=limits,
             capabilities=(
                 "prepare",
                 "recover",
@@ -556,7 +573,7 @@ class ProcessDriver:
                 *(("freeze",) if sys.platform == "linux" else ()),
             ),
             needs_consent="" if found else f"programs would run without a sandbox, since {why_not}",
-            not_contained=not_contained(found, self._groups),
+            not_contained=not_contained(found, limits),
         )
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
@@ -713,6 +730,18 @@ class ProcessDriver:
                 child.wait()
                 reason = (place.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
                 raise OSError(reason or "bubblewrap said nothing") from None
+
+
+def _limits_that_hold(
+    containment: Bubblewrap | Landlock | None, groups: ControlGroups
+) -> tuple[LimitName, ...]:
+    """By control groups; where those are missing, by what a contained program cannot get around."""
+    limits = set(groups.limits)
+    if isinstance(containment, Bubblewrap) and containment.counts_processes:
+        limits.add("processes")
+    if containment is not None and memory_watch.can_watch():
+        limits.add("memory_bytes")
+    return tuple(sorted(limits))
 
 
 def check_words(command: tuple[str, ...], variables: dict[str, str]) -> None:

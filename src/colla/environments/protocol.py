@@ -54,6 +54,8 @@ CAPABILITIES: Final[dict[str, str]] = {
 """What an environment may claim; an agent asks only for what is claimed. Names of one's own begin with `x-`."""
 EXIT_LINES_MAX: Final = 20
 """Log lines that come with an exit."""
+BOMBS: Final[dict[str, LimitName]] = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
+"""Those of the `THREATS` from which only a limit keeps a program."""
 THREATS: Final[dict[str, str]] = {
     "files": "reads or changes files of the owner, keys among them, or of other services",
     "names": "learns which files there are, how large and how old they are",
@@ -337,6 +339,11 @@ class EnvironmentInfo(Wire, frozen=True, kw_only=True):
     """Those of `THREATS` that it does not keep a program from on this computer; None where it does not say."""
     secrets_kept: str = ""
     """Who else, and where, writes the secrets of a replica to a disk, in a sentence; empty where nobody does."""
+
+    @property
+    def unbounded(self) -> bool:
+        """Whether it says that a program can take all memory or processes of this computer."""
+        return any(threat in BOMBS for threat in self.not_contained or ())
 
 
 class Health(Wire, frozen=True, kw_only=True):

@@ -37,8 +37,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from colla.environments.bridge import fence, main
-from colla.environments.control_groups import ControlGroups
-from colla.environments.protocol import THREATS
+from colla.environments.protocol import BOMBS, THREATS
 from colla.environments.runtime import fault, private_folder
 from colla.model.service import LimitName
 
@@ -71,8 +70,17 @@ ETC_WRITTEN: Final = {
     "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files dns\n",
     "resolv.conf": "",
 }
-BOMBS: Final[dict[str, LimitName]] = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
-"""Only a limit of the control groups keeps a program from these."""
+COUNT_FORKS: Final = """
+import os, resource
+resource.setrlimit(resource.RLIMIT_NPROC, (3, 3))
+for forks in range(4):
+    try:
+        os.fork() or os._exit(0)
+    except BlockingIOError:
+        break
+print(forks)
+"""
+"""Two, where the limit counts the processes of the sandbox and no others: since Linux 5.14, and never for root."""
 
 
 # -- which one works here -------------------------------------------------------------------------------------
@@ -98,11 +106,13 @@ def find_containment(folder: Path, wanted: str) -> tuple[Bubblewrap | Landlock |
     return None, why_not
 
 
-def not_contained(containment: Bubblewrap | Landlock | None, groups: ControlGroups) -> tuple[str, ...]:
+def not_contained(
+    containment: Bubblewrap | Landlock | None, limits: tuple[LimitName, ...]
+) -> tuple[str, ...]:
     """Those of `THREATS` that remain."""
     if containment is None:
         return tuple(THREATS)
-    return (("names",) if isinstance(containment, Landlock) else ()) + bombs(groups.limits)
+    return (("names",) if isinstance(containment, Landlock) else ()) + bombs(limits)
 
 
 def bombs(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
@@ -171,6 +181,8 @@ class Bubblewrap:
         self._program = program
         self._options = options
         self._etc = etc
+        self.counts_processes = False
+        """Whether `RLIMIT_NPROC` was seen to hold in it."""
 
     @classmethod
     def find(cls, folder: Path) -> Bubblewrap | str:
@@ -188,12 +200,13 @@ class Bubblewrap:
             found = cls(program, options.stdout, etc)
             artifact = private_folder(folder / "probe")
             arguments = found.arguments(artifact, artifact)
-            test = [*arguments, str(interpreter()), "-I", "-S", "-c", "import socket"]
+            test = [*arguments, str(interpreter()), "-I", "-S", "-c", "import socket" + COUNT_FORKS]
             tried = subprocess.run(test, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S)
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"bubblewrap does not work here: {error}"
         if tried.returncode != 0:
             return f"bubblewrap does not work here: {tried.stderr.strip()[-300:]}"
+        found.counts_processes = tried.stdout.strip() == "2"
         return found
 
     def arguments(

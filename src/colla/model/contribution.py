@@ -161,6 +161,15 @@ def refuses(
     return None
 
 
+def refuses_unbounded(gives: Contribution, owner: MemberId | None, whose: MemberId) -> Refused | None:
+    """As `refuses`, where a program could take all memory or processes: no stranger's may, unless it needs no sandbox at all."""
+    if whose == owner or whose.hex() in gives.members or gives.unsandboxed:
+        return None
+    return Refused(
+        "unbounded", "nothing there bounds what such a program takes, so it runs only those of its owner"
+    )
+
+
 class Refused(msgspec.Struct, frozen=True):
     """Why not: a stable code, and the end of a sentence for people."""
 

@@ -409,7 +409,8 @@ class Replicas:
         """Tell the agents which environments are attached, and how they isolate."""
         self._news.set()
         isolation = tuple((kind, self._clients[kind].info.isolation) for kind in self.kinds())
-        self._post(EnvironmentsChanged(self.kinds(), isolation))
+        unbounded = tuple(kind for kind in self.kinds() if self._clients[kind].info.unbounded)
+        self._post(EnvironmentsChanged(self.kinds(), isolation, unbounded))
 
     # -- files ----------------------------------------------------------------------------------------------
 

@@ -155,7 +155,7 @@ def make_group(home: Path, name: str) -> Path:
 @pytest.fixture
 def node(home: Path, samples: Samples) -> Iterator[FakeNode]:
     fake = FakeNode(home / "club").answer("GET node", samples.node).answer("GET nodes", samples.computers)
-    yield fake.start()
+    yield fake.answer("GET environments", ()).start()
     fake.stop()
 
 

@@ -171,6 +171,8 @@ class EnvironmentsChanged(Event, frozen=True):
 
     kinds: tuple[str, ...]
     isolation: tuple[tuple[str, str], ...] = ()
+    unbounded: tuple[str, ...] = ()
+    """The kinds in which nothing bounds the memory or the processes of a program."""
 
 
 class ObjectFetched(Outcome, frozen=True):

@@ -30,6 +30,7 @@ class Own:
         self._attached = environments
         self.isolation: tuple[tuple[str, str], ...] = ()
         """How the attached environments isolate what they run, by kind."""
+        self.unbounded: tuple[str, ...] = ()
 
     @property
     def contribution(self) -> Contribution:
@@ -41,9 +42,15 @@ class Own:
         """Attached, and given by the owner."""
         return tuple(kind for kind in self._attached if kind in self.contribution.environments)
 
-    def attach(self, environments: tuple[str, ...], isolation: tuple[tuple[str, str], ...]) -> None:
+    def attach(
+        self,
+        environments: tuple[str, ...],
+        isolation: tuple[tuple[str, str], ...],
+        unbounded: tuple[str, ...] = (),
+    ) -> None:
         self._attached = environments
         self.isolation = isolation
+        self.unbounded = unbounded
 
 
 class Partners(Protocol):

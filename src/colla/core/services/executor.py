@@ -744,7 +744,7 @@ class Executor:
         # Who was taken out of the group runs nothing for it any more.
         given = self._setting.own.contribution if member is not None else GIVES_NOTHING
         own = self._setting.own
-        return Owner(given, own.environments, member, own.isolation)
+        return Owner(given, own.environments, member, own.isolation, own.unbounded)
 
     def _flush(self, now: Instant) -> None:
         self._entrusting.look(now)

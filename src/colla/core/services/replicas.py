@@ -72,7 +72,7 @@ from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.services.messages import NOT_ENTRUSTED, Capacity, Preseed
 from colla.core.services.secrets import SecretsHere
-from colla.model.contribution import AgentKind, Contribution, refuses
+from colla.model.contribution import AgentKind, Contribution, refuses, refuses_unbounded
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.location import Replica, ReplicaPhase
 from colla.model.rendezvous import nearest
@@ -789,6 +789,8 @@ class Owner(msgspec.Struct, frozen=True):
     environments: tuple[str, ...]
     member: MemberId | None
     isolation: tuple[tuple[str, str], ...] = ()
+    unbounded: tuple[str, ...] = ()
+    """The kinds in which nothing bounds the memory or the processes of a program."""
 
 
 def refuses_service(owner: Owner, specification: SignedSpecification, owner_name: str) -> Unwilling | None:
@@ -806,6 +808,8 @@ def refuses_service(owner: Owner, specification: SignedSpecification, owner_name
     attached = specification.environment in owner.environments
     isolation = dict(owner.isolation).get(specification.environment, "" if attached else None)
     refused = refuses(gives, owner.member, specification, owner_name, isolation)
+    if refused is None and specification.environment in owner.unbounded:
+        refused = refuses_unbounded(gives, owner.member, specification.owner)
     return Unwilling(refused.code, refused.reason) if refused is not None else None
 
 

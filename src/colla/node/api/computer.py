@@ -170,6 +170,7 @@ def _environment(node: NodeParts, kind: str, command: tuple[str, ...]) -> types.
         needs_consent=info.needs_consent,
         not_contained=tuple(THREATS.get(threat, clean(threat)) for threat in info.not_contained or ()),
         secrets_kept=clean(info.secrets_kept),
+        refuses_strangers=info.unbounded and not node.core.contribution.unsandboxed,
     )
 
 
