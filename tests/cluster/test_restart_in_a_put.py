@@ -1,0 +1,37 @@
+"""A holder that starts again in the middle of a put, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import psutil
+import pytest
+from computers import make_group
+from patience import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+async def test_it_is_asked_again(tmp_path: Path) -> None:
+    (film := tmp_path / "film").write_bytes(Random(1).randbytes(48 << 20))
+    putter, holder = await make_group(tmp_path, "hashing", 2, ())
+
+    def files() -> int:
+        return sum(path.is_file() for path in (holder.folder / "objects").rglob("*"))
+
+    try:
+        before, node = files(), psutil.Process(putter.process.pid)
+        putting = asyncio.create_task(putter.ask(lambda client: client.put(film)))
+        await eventually(lambda: files() > before, "the holder fetches")
+        # Who stands still misses nobody: it is as if the holder were back at once, however slow this computer is.
+        node.suspend()
+        holder.unplug()
+        await holder.up()
+        node.resume()
+        put = await putting
+        assert put.copies == 2, put.reasons
+    finally:
+        putter.unplug()
+        holder.unplug()

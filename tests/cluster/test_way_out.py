@@ -1,0 +1,43 @@
+"""A program on a real node tries to get into its owner's home by the way to the Internet."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from computers import Computer, deploy, everything
+from msgspec.structs import replace
+from patience import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition]
+
+ALONE = ("unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+"""No packet leaves: what is let through finds no route, which is 502."""
+HOME, OUTSIDE = "93.184.216.34", "93.184.216.35"
+KNOCKS = """
+import os, socket, sys
+def knock(place):
+    with socket.create_connection(("127.0.0.1", int(os.environ["HTTP_PROXY"].rpartition(":")[2]))) as way:
+        way.sendall(f"CONNECT {place}:80 HTTP/1.1\\r\\n\\r\\n".encode())
+        return way.makefile().readline().split()[1]
+sys.exit("answers: " + " ".join(map(knock, sys.argv[1:])))
+"""
+
+
+async def test_the_way_to_the_internet_leads_not_home(tmp_path: Path) -> None:
+    attic = Computer(tmp_path, "attic", ALONE)
+    attic.found(
+        "choir", "hashing", replace(everything(("process",)), outgoing=True, unsandboxed=True, address=HOME)
+    )
+    (app := tmp_path / "app").mkdir()
+    (app / "app.py").write_text(KNOCKS)
+    command = ("python3", "app.py", "[fec0::1]", "[::10.0.0.1]", "[64:ff9b:1::a00:1]", HOME, OUTSIDE)
+    try:
+        await attic.up()
+        await deploy(
+            attic, app, "knocks", 1, environment="process", command=command, uses=("network:internet",)
+        )
+        answers = await eventually(lambda: attic.log_tail().partition("answers: ")[2])
+        assert answers.startswith("403 403 403 403 502")
+    finally:
+        attic.unplug()
