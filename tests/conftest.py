@@ -62,7 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(PartitionWatch(), "partition-watch")
+        config.pluginmanager.register(PartitionWatch(config.getoption("lf", False)), "partition-watch")
     if config.getoption("--count"):
         config.pluginmanager.register(Counting(), "counting")
 
@@ -151,7 +151,9 @@ def why_no_routers() -> str:
 class PartitionWatch:
     """Turns a run red whose partition tests were left out. Lives where the reports arrive, in the first process."""
 
-    def __init__(self) -> None:
+    def __init__(self, second_try: bool) -> None:
+        self.second_try = second_try
+        """Only what failed is run: there need be no partition test among it."""
         self.ran = 0
         self.skipped: list[str] = []
 
@@ -171,7 +173,9 @@ class PartitionWatch:
             return "network namespaces work here, but partition tests were skipped:\n  " + "\n  ".join(
                 self.skipped
             )
-        return "" if self.ran else "network namespaces work here, but no partition test ran"
+        return (
+            "" if self.ran or self.second_try else "network namespaces work here, but no partition test ran"
+        )
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:

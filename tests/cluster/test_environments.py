@@ -98,3 +98,6 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Compute
         return [" ".join(command) for command in commands if command[:2] == ["/bin/busybox", "httpd"]]
 
     await eventually(lambda: not left())
+    await eventually(
+        lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the container is removed"
+    )

@@ -42,7 +42,7 @@ def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> 
     inherited = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))
     }
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *arguments]
+    command = [sys.executable, "-m", "pytest", *arguments]
     ended = subprocess.run(command, cwd=project, env=inherited | environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
@@ -59,6 +59,11 @@ def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
     status, printed = run_tests(project, SLOW, "--run-long", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
     assert "no partition test ran" in printed and "1 passed" in printed
+
+
+def test_a_second_try_needs_no_partition_test(project: Path) -> None:
+    status, printed = run_tests(project, SLOW, "--run-long", "--last-failed", COLLA_REQUIRE_PARTITION="1")
+    assert status == 0, printed
 
 
 def test_elsewhere_what_is_skipped_is_listed_with_its_reason(project: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from colla.core.presence.messages import PRESENCE_MESSAGES
 from colla.core.records.spreading import Multicast
 from colla.core.services.locating import ExplainService
-from colla.model.contribution import GIVES_NOTHING
+from colla.model.contribution import GIVES_NOTHING, AgentKind
 from colla.model.location import ReplicaPhase
 from colla.model.service import Limits
 from colla.sim.group import GIVES
@@ -113,6 +113,13 @@ def test_an_owner_refuses_although_others_still_think_that_it_gives(new_scenario
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
     unwilling = group[1]
+    # As the master it would know better.
+    change(unwilling, agents=(AgentKind.USER, AgentKind.EXECUTOR))
+    group.until(
+        lambda: all(unwilling.node not in one.core.setting.dispatchers() for one in group.computers),
+        5.0,
+        "all know",
+    )
     group.network.add(Losing((*PRESENCE_MESSAGES, *Multicast.MESSAGES), sources=[unwilling.name]))
     change(unwilling, own_only=True)
     web = group.deploy("web", replicas=5, at=group[0])
@@ -138,7 +145,9 @@ def test_limits_are_reserved(new_scenario):
     group.run(15.0)
     assert [len(one.environment.replicas) for one in group.computers] == [1, 1]
     (missing,) = [service for service in services if not group.running(service)]
-    assert all("CPU" in line.reason for line in group.answer(group[0], ExplainService(missing)).lines)
+    # The master reckons it, or has just been told so by the executor.
+    reasons = [line.reason for line in group.answer(group[0], ExplainService(missing)).lines]
+    assert len(reasons) == 2 and all("CPU" in one or one.startswith("no_cpu") for one in reasons), reasons
 
 
 @ONE_SEED
