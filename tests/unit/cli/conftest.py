@@ -31,7 +31,7 @@ class FakeNode:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.asked: list[tuple[str, str, Any]] = []
-        self._answers: dict[tuple[str, str], list[Any]] = {}
+        self._answers: dict[tuple[str, str], list[Any]] = {("GET", "environments"): [()]}
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
 
@@ -155,7 +155,7 @@ def make_group(home: Path, name: str) -> Path:
 @pytest.fixture
 def node(home: Path, samples: Samples) -> Iterator[FakeNode]:
     fake = FakeNode(home / "club").answer("GET node", samples.node).answer("GET nodes", samples.computers)
-    yield fake.answer("GET environments", ()).start()
+    yield fake.start()
     fake.stop()
 
 
