@@ -101,6 +101,7 @@ NOTICES = {
     "database_corrupt": "The database was damaged; what could be read of it was kept, and the group sends what is missing.",
     "gateway_moved": "Another program has the port of this computer's gateway, which took another one.",
     "inherited": "No administrator was left: this computer's member is one now.",
+    "keys_given": "This computer gave keys of a service's secrets to one that was chosen to run it.",
     "log_forked": "An old disk came back: both branches of a log are kept.",
     "missing_replicas": "A service has fewer replicas than wanted, and no willing computer is free.",
     "missing_secrets": "A service cannot start: secrets that it needs are not set.",

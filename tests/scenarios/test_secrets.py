@@ -12,6 +12,7 @@ from colla.core.objects.requests import PlaceObject
 from colla.core.services.locating import ExplainService
 from colla.core.services.messages import KeysErrand, KeysQuery
 from colla.core.services.requests import RemoveSecrets, SetActive, SetSecrets, Written
+from colla.core.talk.happenings import FindEvents
 from colla.model.service import Hidden
 from colla.sim.group import OBJECT_BYTES, SimGroup
 
@@ -147,3 +148,18 @@ def test_a_side_without_any_holder_waits_and_says_so():
     group.until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the owner gives the key again")
     group.answer(owner, SetActive(service, False))
     group.until(lambda: group.running(service) == 0, 10.0, "it stops")
+
+
+def test_each_key_that_is_given_away_is_an_event_once():
+    group, service = shop(Election.HASHING, nodes=3, replicas=2)
+    owner, *runners = group.computers
+    for value in "abc":
+        set_secrets(group, service, PASSWORD=value)
+        group.until(lambda value=value: all_have(group, service, PASSWORD=value), 60.0, "it runs")
+    wanted = tuple(secret.id for secret in owner.core.catalogue.service(service).secrets)
+    owner.post(MessageReceived(group.master_of(service).node, KeysErrand(service, wanted, runners[0].node)))
+    group.run(2.0)
+    events = group.answer(runners[1], FindEvents()).events
+    given = [one for one in events if one.kind == "keys_given" and one.author == owner.node]
+    assert sorted(one.about_node for one in given) == sorted(3 * [one.node for one in runners])
+    assert all(one.service == service and "PASSWORD" in one.text for one in given)

@@ -109,6 +109,8 @@ def _keys_info(group: GroupId, service: ServiceId, node: NodeId) -> bytes:
 CELL_PREFIX = "secret-keys/"
 UNWRAPPED_MAX = 4096
 """Keys that were unwrapped before, or found to be for others: kept in memory, made anew when they are too many."""
+TOLD_MAX = 4096
+"""Of so many keys it is remembered to whom they were given: who asks again and again pushes nothing out of the group's history."""
 
 
 class SecretsHere(Protocol):
@@ -305,7 +307,7 @@ class Confidant:
     A part of every node, whatever agents it carries: the computers of a service's owner hold the keys of its secrets, and so
     do those that run it. Whoever asks is believed only as far as this node can tell itself: the errand must come from the
     node that it takes for the master, the service must be active, and the executor's node must belong to a member, be one to which
-    the service's owner entrusts it, and be here.
+    the service's owner entrusts it, and be here. The group is told of each key that a computer is given.
     """
 
     def __init__(
@@ -316,6 +318,7 @@ class Confidant:
         self._keyring = keyring
         self._masters = masters
         self._look_for = look_for
+        self._told: dict[tuple[bytes, NodeId], None] = {}
 
     @hears(KeysErrand)
     def errand(self, peer: NodeId, errand: KeysErrand, now: Instant) -> None:
@@ -328,7 +331,21 @@ class Confidant:
             return
         sealed = self._keyring.give(service, errand.secrets, errand.node)
         if sealed is not None:
+            self._tell(service, errand, peer)
             self._setting.outbox.send(errand.node, KeysAnswer(errand.service, sealed))
+
+    def _tell(self, service: Service, errand: KeysErrand, master: NodeId) -> None:
+        lacking, name = self._keyring.lacking(service.id), self._setting.name
+        given = [one for one in service.secrets if one.id in errand.secrets and one not in lacking]
+        new = [one for one in given if (one.id, errand.node) not in self._told]
+        if not new:
+            return
+        if len(self._told) >= TOLD_MAX:
+            self._told.clear()
+        self._told.update(((one.id, errand.node), None) for one in new)
+        names = ", ".join(one.name for one in new)
+        text = f"{name(self._setting.me)} gave {name(errand.node)}, chosen by {name(master)}, the keys of {names}"
+        self._setting.outbox.notify("keys_given", text, service=service.id, node=errand.node)
 
     def _is_master(self, service: ServiceId, node: NodeId, now: Instant) -> bool:
         known = [master_of(service, now) for master_of in self._masters]

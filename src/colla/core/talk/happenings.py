@@ -66,8 +66,11 @@ TOLD_TO_ALL = {
     "replica_ready": "runs",
     "replica_stopped": "stopped",
     "refused": "refused",
+    "keys_given": "keys_given",
 }
 """Kinds of notices that concern the whole group, and of the events that they become."""
+ALWAYS_TOLD = ("keys_given",)
+"""Kinds of events that are traces: none is left out for coming too often."""
 SUBSCRIBER_CELL_PREFIX = "subscriber/"
 PLACE_BYTES = 8
 SUBSCRIBER_CHARS_MAX = 64
@@ -495,8 +498,8 @@ class Telling:
     def kind_of(self, notice: Notice, now: Instant) -> str:
         """The kind of the event that the notice becomes; empty when it is none, or was told too often."""
         kind = TOLD_TO_ALL.get(notice.kind, "") if self._config.group_told else ""
-        if not kind:
-            return ""
+        if not kind or kind in ALWAYS_TOLD:
+            return kind
         about = (kind, bytes(notice.service or notice.node))
         left, at_s = self._buckets.pop(about, (float(self._config.told_at_once_max), now.boot_s))
         left = min(
