@@ -111,6 +111,8 @@ class MembershipConfig(msgspec.Struct, frozen=True):
     refusal_chars_max: int = 300
     join_timeout_s: float = 10.0
     join_repeat_s: float = 2.0
+    referred_addresses_max: int = 12
+    """In one attempt a joiner dials so many addresses that are not in its ticket, on the word of those who refuse it."""
     ticket_expiry_max_s: float = 366 * 24 * 3600.0
     members_max: int = 10_000
     computers_per_member_max: int = 64

@@ -44,6 +44,8 @@ class Role(enum.StrEnum):
     def lets_give(self, contribution: Contribution) -> Contribution:
         """What is left of a contribution of such a member's computer."""
         agents = tuple(agent for agent in contribution.agents if self.lets_carry(agent))
+        if contribution.relay and not self.lets_carry(AgentKind.GROUP):
+            contribution = replace(contribution, relay="")
         return contribution if agents == contribution.agents else replace(contribution, agents=agents)
 
 

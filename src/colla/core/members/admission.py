@@ -1,6 +1,9 @@
 """Who may speak: the handshake on every new link, and letting joiners in.
 
-On every link both sides send a `Greeting`. A known member's node is accepted at once. An unknown one is asked for the chain
+On every link both sides send a `Greeting`, which names nothing: its `watchword` shows that the sender knows the group's id. Who
+has not shown that, and is no member's node, is told nothing else and not listened to.
+
+A known member's node is accepted at once. An unknown one is asked for the chain
 of records by which it belongs; they are judged before any of them is kept, so a stranger cannot make this node store
 anything, and what is kept is at most `proof_bytes_max`. Acceptance holds for one link and is judged again when the membership
 changes. The node drops everything but admission messages from peers that are not accepted.
@@ -55,7 +58,7 @@ from colla.core.members.resolution import Collector, pages, proof
 from colla.core.members.tickets import CONTACTS_MAX, Contact, choose_contacts
 from colla.core.records.book import RecordBook
 from colla.core.records.spreading import Writes
-from colla.model.ids import GroupId, NodeId, short
+from colla.model.ids import GroupId, NodeId, digest, short
 from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_body
 
 PROOF_PAGE_RECORDS_MAX = 1024
@@ -123,14 +126,19 @@ OUT_CODES = ("removed", "retired", "left", "ticket_raced", "ticket_revoked", "ti
 """Why nodes are refused that belonged once."""
 
 
+def watchword(group: GroupId, sender: NodeId, receiver: NodeId) -> bytes:
+    """What only who knows the group's id can say. The link proves both keys, so it is of no use said back or to another."""
+    return digest(b"colla watchword 1" + group + sender + receiver)
+
+
 class Greeting(Message, frozen=True, tag="greet"):
     """The first thing that each side says on a new link.
 
-    `start` is the sender's start number, `membership` the fingerprint of its membership records, `joining` that
-    it has a ticket instead of a membership, `answer` that it has not had the other's greeting yet.
+    `start` is the sender's start number, `membership` the fingerprint of its membership records (empty for a stranger),
+    `joining` that it has a ticket instead of a membership, `answer` that it has not had the other's greeting yet.
     """
 
-    group: GroupId
+    watchword: bytes
     versions: Versions
     start: int
     membership: bytes
@@ -325,7 +333,7 @@ class Admission:
         number = (self._attempt.number if self._attempt else 0) + 1
         received = Collector(self._identity.group, self._config)
         until_s = now.boot_s + self._config.join_timeout_s
-        self._attempt = Attempt(number, claim, until_s, received)
+        self._attempt = Attempt(number, claim, until_s, received, tuple(one.node for one in contacts))
         for contact in contacts:
             if contact.node in self._links:
                 self._greet(contact.node, now, answer=True)
@@ -393,6 +401,8 @@ class Admission:
         link.heard += 0 if link.accepted else 1
         if link.heard > self._config.handshake_messages_max and not link.accepted:
             return self._refuse(peer, "busy", "The handshake takes too many messages.")
+        if not isinstance(message, Greeting) and not self._knows_group(peer, link):
+            return []
         match message:
             case Greeting():
                 return self._greeted(peer, link, message, now)
@@ -410,13 +420,19 @@ class Admission:
             case Welcome(records=records, last=last):
                 return self._welcomed(peer, link, records, last, now)
             case JoinRefusal(code=code, text=text, contacts=contacts):
-                self._meet(contacts if self._attempt is not None else ())
+                if self._attempt is not None:
+                    self._meet(self._attempt.follow(contacts, self._config.referred_addresses_max))
                 return self._join_refused(peer, code, text, now)
             case _:
                 return []
 
+    def _knows_group(self, peer: NodeId, link: Link) -> bool:
+        """Whether the peer said the watchword, or holds a key that the records or this node's ticket name."""
+        in_ticket = self._attempt is not None and peer in self._attempt.named
+        return link.greeting is not None or in_ticket or self._membership.node(peer) is not None
+
     def _greeted(self, peer: NodeId, link: Link, greeting: Greeting, now: Instant) -> list[Conclusion]:
-        if greeting.group != self._identity.group:
+        if greeting.watchword != watchword(self._identity.group, peer, self._identity.node):
             return self._refuse(peer, "other_group", "This node belongs to another group.")
         mine = PROTOCOL_VERSIONS
         if not greeting.versions.meets(mine):
@@ -593,10 +609,10 @@ class Admission:
         link = self._links[peer]
         link.greeted_s = now.boot_s
         greeting = Greeting(
-            self._identity.group,
+            watchword(self._identity.group, self._identity.node, peer),
             PROTOCOL_VERSIONS,
             self._outbox.start_number,
-            self._membership.fingerprint(),
+            self._membership.fingerprint() if self._knows_group(peer, link) else b"",
             joining=self._attempt is not None,
             answer=answer and link.greeting is None,
         )
@@ -677,6 +693,10 @@ class Attempt:
     claim: JoinClaim
     until_s: float
     received: Collector
+    named: tuple[NodeId, ...]
+    """The contacts of the ticket."""
+    referred: dict[tuple[NodeId, str], None] = field(default_factory=dict)
+    """Who was dialled where, on the word of those who refused."""
     asked: NodeId | None = None
     asked_s: float = 0.0
     greeted: dict[NodeId, None] = field(default_factory=dict)
@@ -684,6 +704,20 @@ class Attempt:
     refused: dict[NodeId, None] = field(default_factory=dict)
     outcome: tuple[str, str] = (NOBODY_ANSWERED, NOBODY_ANSWERED_TEXT)
     """What to tell the person when the time is over."""
+
+    def follow(self, contacts: Sequence[Contact], addresses_max: int) -> list[Contact]:
+        """What is dialled of the contacts in a refusal: the first addresses of each, so many in the whole attempt."""
+        ranked = [
+            (rank, contact.node, address)
+            for contact in choose_contacts(contacts)
+            for rank, address in enumerate(contact.addresses)
+        ]
+        followed: dict[NodeId, tuple[str, ...]] = {}
+        for _, node, address in sorted(ranked, key=lambda one: one[0]):
+            if (node, address) in self.referred or len(self.referred) < addresses_max:
+                self.referred[node, address] = None
+                followed[node] = (*followed.get(node, ()), address)
+        return [Contact(node, addresses) for node, addresses in followed.items()]
 
     def next_node(self) -> NodeId | None:
         """The first node that has not refused, beginning with those not asked last."""

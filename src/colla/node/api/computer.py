@@ -262,6 +262,11 @@ def _reachability(node: NodeParts) -> list[types.DoctorLine]:
             " Or let a computer with a public address join."
         )
         lines.append(types.DoctorLine("warning", "reachable", text, hint))
+    for url in node.relaying.refused:
+        text = f"The relay {url} is not used: it has no address of the Internet, or one of this computer's networks."
+        lines.append(
+            types.DoctorLine("warning", "relay", text, f"Its owner names a public one: {RELAY_COMMAND}.")
+        )
     if node.relaying.problem:
         lines.append(
             types.DoctorLine("problem", "relay", node.relaying.problem, "It is tried again by itself.")

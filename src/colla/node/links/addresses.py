@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil
 
+from colla.access.outgoing import is_outside, own_networks
 from colla.node.links import RELAY_PREFIX
 
 ADDRESSES_MAX = 32
@@ -109,6 +110,24 @@ def relay_url(text: str) -> str | None:
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     usual = 80 if parts.scheme == "http" else 443
     return f"{parts.scheme}://{host}/" if port in (None, usual) else f"{parts.scheme}://{host}:{port}/"
+
+
+async def relay_outside(text: str) -> str | None:
+    """The URL by which a relay is asked that somebody else named; None unless it is on the Internet, and in no network of ours.
+
+    It has the address that was judged in place of a name, which could have another one a moment later. With `https` the
+    name stays: the certificate is for it.
+    """
+    url = relay_url(text)
+    if url is None:
+        return None
+    parts = urlsplit(url)
+    found = await resolve(parts.hostname or "", parts.port or 80)
+    own = await asyncio.to_thread(own_networks)
+    if not found or not all(is_outside(ip, own) for ip in host_names(found)):
+        return None
+    # All nodes choose the same, and IPv4 where there is any: digits sort before the bracket.
+    return url if parts.scheme == "https" else relay_url(f"http://{min(found)}")
 
 
 async def resolve(host: str, port: int) -> tuple[str, ...]:

@@ -1,7 +1,8 @@
 """Finding the group's other nodes on the same network by multicast DNS, also without Internet.
 
-Announces a short hash of the group's id, the node's id and its port as a `_colla._udp` service, and reports who
-else announces the same group. What is heard is only a hint where to dial: the link proves who is there. A
+Announces a `_colla._udp` service under a random name, with the node's id and addresses sealed under the group's id, and
+reports the announcements that it can open. Who does not know that id sees neither which node this is nor which belong together,
+and cannot make anybody dial elsewhere. What is heard is only a hint where to dial: the link proves who is there. A
 network without multicast is no error; then nobody is found.
 """
 
@@ -11,31 +12,59 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
-from collections.abc import Callable
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Annotated
 
+import msgspec
 from zeroconf import Error as ZeroconfError
 from zeroconf import InterfaceChoice, IPVersion, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from colla.model.ids import KEY_BYTES, GroupId, NodeId, digest, short
+from colla.model.errors import UNDECODABLE
+from colla.model.ids import KEY, GroupId, NodeId, digest, short
+from colla.model.sealing import ContentCipher, UnsealError
 from colla.node.chores import Chores
 from colla.node.links.addresses import join, own_ips, sort_targets
 
 logger = logging.getLogger("colla.discovery")
 
 SERVICE_TYPE = "_colla._udp.local."
-GROUP_HASH_BYTES = 8
-INSTANCE_HEX = 32
-"""How much of the node's id names its announcement; a whole id does not fit into one DNS label."""
+SALT_BYTES = 16
+IPS_MAX = 8
+"""So many fit into one entry of a TXT record, which has 255 bytes."""
 START_TIMEOUT_S = 5.0
 RESOLVE_TIMEOUT_S = 3.0
 RESOLVING_MAX = 32
 """Announcements looked at at once; further ones are heard again later."""
 
 
-def group_hash(group: GroupId) -> str:
-    """What is announced of a group: enough to recognise it, useless to who does not know it."""
-    return digest(b"colla lan discovery" + group)[:GROUP_HASH_BYTES].hex()
+class _Whereabouts(msgspec.Struct, frozen=True, array_like=True):
+    node: Annotated[NodeId, KEY]
+    port: int
+    ips: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=IPS_MAX)]
+
+
+def seal_whereabouts(group: GroupId, node: NodeId, port: int, ips: Sequence[str]) -> bytes:
+    """What is announced: other bytes each time, and noise to who does not know the group's id."""
+    salt = secrets.token_bytes(SALT_BYTES)
+    packed = tuple(ipaddress.ip_address(ip).packed for ip in ips[:IPS_MAX])
+    return salt + _cipher(group, salt).seal(0, True, msgspec.msgpack.encode(_Whereabouts(node, port, packed)))
+
+
+def open_whereabouts(group: GroupId, sealed: bytes) -> tuple[NodeId, tuple[str, ...]] | None:
+    """The node of this group that is announced and its addresses, or None. Anybody on the network may announce anything."""
+    try:
+        clear = _cipher(group, sealed[:SALT_BYTES]).open(0, True, sealed[SALT_BYTES:])
+        said = msgspec.msgpack.decode(clear, type=_Whereabouts)
+        addresses = [join(str(ipaddress.ip_address(ip)), said.port) for ip in said.ips]
+    except (UnsealError, ValueError, *UNDECODABLE):
+        return None
+    return said.node, sort_targets(addresses).numeric
+
+
+def _cipher(group: GroupId, salt: bytes) -> ContentCipher:
+    return ContentCipher(digest(b"colla lan discovery 2" + group + salt))
 
 
 class Discovery:
@@ -51,7 +80,7 @@ class Discovery:
         only_ip: str | None = None,
     ) -> None:
         """`only_ip` confines everything to the interface with that address."""
-        self._group_hash = group_hash(group)
+        self._group = group
         self._node_id = node_id
         self._port = port
         self._found = found
@@ -112,13 +141,13 @@ class Discovery:
             return AsyncZeroconf(interfaces=InterfaceChoice.All, ip_version=IPVersion.V4Only)
 
     def _announcement(self) -> AsyncServiceInfo:
-        instance = self._node_id.hex()[:INSTANCE_HEX]
+        instance = secrets.token_hex(SALT_BYTES)
         return AsyncServiceInfo(
             SERVICE_TYPE,
             f"{instance}.{SERVICE_TYPE}",
             port=self._port,
             addresses=[ipaddress.ip_address(ip).packed for ip in self._ips],
-            properties={"group": self._group_hash, "node": self._node_id.hex()},
+            properties={"sealed": seal_whereabouts(self._group, self._node_id, self._port, self._ips)},
             server=f"colla-{instance}.local.",
         )
 
@@ -135,22 +164,10 @@ class Discovery:
         except (OSError, ZeroconfError) as error:
             logger.debug("an announcement could not be resolved: %s", error)
             return
-        node_id = self._node_of(info) if known else None
-        if node_id is None or info.port is None:
+        heard = open_whereabouts(self._group, info.properties.get(b"sealed") or b"") if known else None
+        if heard is None:
             return
-        heard = (join(address, info.port) for address in info.parsed_scoped_addresses())
-        addresses = sort_targets(heard).numeric
-        if addresses:
+        node_id, addresses = heard
+        if addresses and node_id != self._node_id:
             logger.debug("found %s at %s", short(node_id), ", ".join(addresses))
             self._found(node_id, addresses)
-
-    def _node_of(self, info: AsyncServiceInfo) -> NodeId | None:
-        """The other node of this group that is announced, or None. Anybody on the network may announce anything."""
-        properties = info.properties
-        if properties.get(b"group") != self._group_hash.encode():
-            return None
-        try:
-            node_id = bytes.fromhex((properties.get(b"node") or b"").decode())
-        except ValueError:
-            return None
-        return NodeId(node_id) if len(node_id) == KEY_BYTES and node_id != self._node_id else None

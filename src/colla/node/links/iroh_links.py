@@ -32,7 +32,7 @@ from colla.node.links import (
     LinkEvents,
     PathInfo,
 )
-from colla.node.links.addresses import ADDRESSES_MAX, resolve, sort_targets
+from colla.node.links.addresses import ADDRESSES_MAX, relay_outside, resolve, sort_targets
 from colla.node.links.endpoint import bind_endpoint, explain
 from colla.node.links.link import (
     STRANGER_SECONDS_MAX,
@@ -56,6 +56,10 @@ SLOW_DIAL_S = 0.3
 """A dial that takes longer waits for a router, perhaps."""
 ROUTER_FORGETS_S = 300.0
 """Routers let in packets from where packets went less than so long ago; most forget sooner."""
+HEARSAY_S = 60.0
+"""In such a time `ADDRESSES_MAX` new addresses of one peer are taken on anybody's word: nobody searches a network through us."""
+OTHER_RELAYS_MAX = 2
+"""Of the relays that a peer names and this node does not use, so many are asked in one dial."""
 LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
@@ -229,6 +233,7 @@ class Peer:
         "datagrams",
         "dialling",
         "failed_at",
+        "heard_at",
         "ip",
         "link",
         "link_up",
@@ -251,6 +256,8 @@ class Peer:
         self.noted = False
         """Whether somebody above named this peer, so that it is remembered without a link."""
         self.addresses: tuple[str, ...] = ()
+        self.heard_at: list[float] = []
+        """When each of the latest new addresses was taken."""
         self.news = asyncio.Event()
         """Set when an address became known."""
         self.queue = FrameQueue()
@@ -269,6 +276,14 @@ class Peer:
         self.sees_me_at = ""
         """The `ip:port` at which this peer said to see this node when it was dialled last."""
         self.timer: asyncio.TimerHandle | None = None
+
+    def hear(self, addresses: Iterable[str], now: float) -> None:
+        """`note` addresses at which the peer is said to be, of new ones only so many in a while."""
+        said = dict.fromkeys(addresses)
+        self.heard_at = [at for at in self.heard_at if at > now - HEARSAY_S]
+        new = [one for one in said if one not in self.addresses][: ADDRESSES_MAX - len(self.heard_at)]
+        self.heard_at += [now] * len(new)
+        self.note(one for one in said if one in new or one in self.addresses)
 
     def note(self, addresses: Iterable[str]) -> None:
         """Remember addresses, these before the older ones; `news` tells the dial under way of new ones."""
@@ -303,20 +318,22 @@ class Peer:
 
 
 async def connect_any(
-    endpoint: iroh.Endpoint, peer: NodeId, addresses: Iterable[str], alpn: bytes
+    endpoint: iroh.Endpoint, peer: NodeId, addresses: Iterable[str], alpn: bytes, relays: Collection[str] = ()
 ) -> iroh.Connection:
     """The first connection to `peer` at any of `addresses`. Raises `LinkError` when every attempt failed.
 
     iroh itself tries every numeric address and one relay of a peer together. Names and further relays are tried
     beside that, so that a slow resolver or a dead relay delays nobody. The caller bounds the time: left alone, iroh
-    tries a dead address for 30 s.
+    tries a dead address for 30 s. `relays` are those in use; others are asked only if they are on the Internet.
     """
     targets = sort_targets(addresses)
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
-    if targets.numeric or targets.relays:
-        first_relay = targets.relays[0] if targets.relays else None
-        attempts.append(_connect(endpoint, peer, targets.numeric, first_relay, alpn))
-    attempts += [_connect(endpoint, peer, (), relay, alpn) for relay in targets.relays[1:]]
+    used = [relay for relay in targets.relays if relay in relays]
+    others = [relay for relay in targets.relays if relay not in relays][:OTHER_RELAYS_MAX]
+    if targets.numeric or used:
+        attempts.append(_connect(endpoint, peer, targets.numeric, used[0] if used else None, alpn))
+    attempts += [_connect(endpoint, peer, (), relay, alpn) for relay in used[1:]]
+    attempts += [_connect_by_other_relay(endpoint, peer, relay, alpn) for relay in others]
     if targets.names:
         attempts.append(_connect_by_name(endpoint, peer, targets.names, alpn))
     if not attempts:
@@ -330,6 +347,7 @@ async def connect_known(
     addresses: Callable[[], Iterable[str]],
     news: asyncio.Event,
     alpn: bytes,
+    relays: Collection[str] = (),
 ) -> iroh.Connection:
     """Like `connect_any` at all `addresses()`, and again with all of them whenever `news` says that there are more.
 
@@ -337,7 +355,7 @@ async def connect_known(
     """
     while True:
         news.clear()
-        attempt = asyncio.ensure_future(connect_any(endpoint, peer, addresses(), alpn))
+        attempt = asyncio.ensure_future(connect_any(endpoint, peer, addresses(), alpn, relays))
         more = asyncio.ensure_future(news.wait())
         try:
             await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
@@ -357,6 +375,15 @@ async def _connect(
 ) -> iroh.Connection:
     where = iroh.EndpointAddr(iroh.EndpointId.from_bytes(peer), relay, list(numeric))
     return await endpoint.connect(where, alpn)
+
+
+async def _connect_by_other_relay(
+    endpoint: iroh.Endpoint, peer: NodeId, relay: str, alpn: bytes
+) -> iroh.Connection:
+    url = await relay_outside(relay)
+    if url is None:
+        raise LinkError(f"the relay {relay} is no place of the Internet")
+    return await _connect(endpoint, peer, (), url, alpn)
 
 
 async def _connect_by_name(
@@ -540,14 +567,14 @@ class IrohLinks:
         """See `Links.note_addresses`."""
         known = self._named(peer)
         if known is not None:
-            known.note(addresses)
+            known.hear(addresses, self._loop.time())
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:
         """See `Links.dial`."""
         known = self._named(peer)
         if known is None:
             return False
-        known.note(addresses)
+        known.hear(addresses, self._loop.time())
         deadline = self._loop.time() + timeout_s
         while self._endpoint is not None and (remaining := deadline - self._loop.time()) > 0:
             if known.link is not None and not known.link.ending:
@@ -734,7 +761,12 @@ class IrohLinks:
         if endpoint is None:
             raise LinkError("the links are closed")
         connection = await connect_known(
-            endpoint, known.node_id, lambda: known.addresses, known.news, self._alpn
+            endpoint,
+            known.node_id,
+            lambda: known.addresses,
+            known.news,
+            self._alpn,
+            self._reachability.relays(),
         )
         del endpoint
         used = False

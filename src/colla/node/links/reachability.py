@@ -90,6 +90,10 @@ class Reachability:
             self._told = told
             self._changed()
 
+    def relays(self) -> tuple[str, ...]:
+        """The relays in use."""
+        return tuple(self._relays)
+
     async def use_relay(self, url: str) -> bool:
         """See `IrohLinks.use_relay`."""
         wanted = relay_url(url)

@@ -1,7 +1,8 @@
 """Relays of members: they carry the encrypted packets of others that cannot reach each other directly.
 
 `contribute.relay` is the URL under which others reach this computer's relay, such as `http://203.0.113.7:3340`; the
-relay listens on that port of every interface, for members only. Those that present members offer are used.
+relay listens on that port of every interface, for members only. Those that present members offer are used, but
+none inside this computer's own networks unless its own member offers it.
 
 A relay speaks iroh's relay protocol (versions 1 and 2, frame types as in `iroh-relay/src/protos/common.rs`) over a
 WebSocket: a challenge signed with the node's key, a callback that admits by key, then datagrams passed on to
@@ -15,6 +16,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 from urllib.parse import urlsplit
@@ -27,12 +29,16 @@ from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short
 from colla.model.keys import SIGNATURE_BYTES, verify
+from colla.node.links.addresses import relay_outside
 
 logger = logging.getLogger("colla.relay")
 
 LOOK_S = 2.0
 RELAYS_MAX = 4
 """Relays used at once; iroh keeps a connection to each."""
+OFFERS_MAX = 16
+"""So many offered relays are looked at in `JUDGED_S`, however often members change their minds."""
+JUDGED_S = 60.0
 CLIENTS_MAX = 256
 HANDSHAKES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -301,6 +307,11 @@ class Relaying:
         self._url = ""
         self._used: dict[str, None] = {}
         self._looking: asyncio.Task[None] | None = None
+        self._judged: dict[str, str | None] = {}
+        """By which URL each offered relay is asked; None for what is not on the Internet."""
+        self._judged_s = time.monotonic()
+        self.refused: list[str] = []
+        """The offered relays that are not used for that reason."""
         self.problem = ""
         """Why the relay that the owner contributes does not run."""
 
@@ -360,7 +371,7 @@ class Relaying:
     async def _look(self) -> None:
         while True:
             await self._try_again()
-            wanted = self._offered()
+            wanted = await self._wanted()
             for url in [url for url in self._used if url not in wanted]:
                 del self._used[url]
                 await self._links.drop_relay(url)
@@ -375,14 +386,31 @@ class Relaying:
                 await self._relay.recheck()
             await asyncio.sleep(LOOK_S)
 
-    def _offered(self) -> Sequence[str]:
-        presence = self._core().presence
-        urls = []
-        for node in presence.present():
-            entry = presence.entry(node)
-            if entry is not None and entry.announcement.contribution.relay:
-                urls.append(entry.announcement.contribution.relay)
-        return sorted(dict.fromkeys(urls))[:RELAYS_MAX]
+    async def _wanted(self) -> Sequence[str]:
+        offered = self._offered()
+        before = self._judged
+        if time.monotonic() - self._judged_s > JUDGED_S:
+            self._judged, self._judged_s = {}, time.monotonic()
+        for url in offered:
+            if url not in self._judged and len(self._judged) < OFFERS_MAX:
+                # A resolver that fails once takes no relay away.
+                self._judged[url] = await relay_outside(url) or before.get(url)
+        asked = {url: self._judged.get(url) or (url if own else None) for url, own in offered.items()}
+        self.refused = [url for url in asked if asked[url] is None and url in self._judged]
+        return list(dict.fromkeys(filter(None, asked.values())))[:RELAYS_MAX]
+
+    def _offered(self) -> dict[str, bool]:
+        """The relays of present computers, sorted, and whether this node's own member offers each."""
+        core = self._core()
+        me, owner_of = core.identity.node, core.membership.owner_of
+        urls: dict[str, bool] = {}
+        for node in core.presence.present():
+            entry = core.presence.entry(node)
+            url = entry.announcement.contribution.relay if entry is not None else ""
+            # Where this computer's own relay does not run, another program may listen.
+            if url and not (node == me and self.problem):
+                urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
+        return dict(sorted(urls.items()))
 
 
 def relay_port(url: str) -> int:

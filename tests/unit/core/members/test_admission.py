@@ -10,7 +10,7 @@ from together import Ears, hear, together
 
 from colla.core.contract.bounds import Config, MembershipConfig
 from colla.core.contract.codec import Message
-from colla.core.contract.effects import Answer, CloseLink, Refusal
+from colla.core.contract.effects import Answer, CloseLink, Dial, Refusal
 from colla.core.contract.events import LinkClosed, LinkOpened, PeerAccepted
 from colla.core.contract.roles import Role
 from colla.core.members.admission import (
@@ -20,8 +20,10 @@ from colla.core.members.admission import (
     JoinRequest,
     Proof,
     ProofWanted,
+    Refused,
     Versions,
     Welcome,
+    watchword,
 )
 from colla.core.members.facts import Settled, check_record
 from colla.core.members.requests import GiveRole, InvitePerson
@@ -29,7 +31,7 @@ from colla.core.members.tickets import Contact, TicketText, read_ticket, write_t
 from colla.core.records.sessions import Sessions
 from colla.core.records.spreading import Multicast
 from colla.model.contribution import AgentKind
-from colla.model.ids import GroupId, LogId, NodeId, digest
+from colla.model.ids import LogId, NodeId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import (
     TOPIC_MEMBERSHIP,
@@ -77,8 +79,11 @@ def accepts(one: Computer, other: Computer) -> bool:
     return other.node in one.core.admission.peers()
 
 
-def greeting(at: SimGroup, **changes: object) -> Greeting:
-    return msgspec.structs.replace(Greeting(at.group, Versions(1, 1), 1, b"other"), **changes)
+def greeting(
+    at: SimGroup, to: Computer | None = None, by: bytes = MALLORY.public, **changes: object
+) -> Greeting:
+    word = watchword(at.group, NodeId(by), (to or at[0]).node)
+    return msgspec.structs.replace(Greeting(word, Versions(1, 1), 1, b"other"), **changes)
 
 
 def knock(at: Computer, *messages: Message, by: SecretKey = MALLORY, address: str = "10.9.9.9:1") -> NodeId:
@@ -183,7 +188,8 @@ def endless_proof(group: SimGroup) -> Iterator[Message]:
         (foreign_proof, "bad_proof"),
         (mislabelled_proof, "bad_proof"),
         (endless_proof, "proof_too_long"),
-        (lambda group: [greeting(group, group=GroupId(bytes(32)))], "other_group"),
+        (lambda group: [greeting(group, watchword=group.group)], "other_group"),
+        (lambda group: [greeting(group, by=OWNER.public)], "other_group"),
         (lambda group: [greeting(group, versions=Versions(2, 3))], "other_version"),
         (lambda group: [ProofWanted()] * (LIMITS.handshake_messages_max + 1), "busy"),
         (lambda group: [], "silent"),
@@ -242,8 +248,8 @@ def test_a_restart_on_the_same_link_is_told() -> None:
     ada, bob = group.computers
     admission, now = ada.core.admission, ada.clock.now()
     start = bob.core.outbox.start_number
-    assert admission.message(bob.node, greeting(group, start=start), now) == []
-    again = greeting(group, start=start + 1)
+    assert admission.message(bob.node, greeting(group, by=bob.node, start=start), now) == []
+    again = greeting(group, by=bob.node, start=start + 1)
     assert admission.message(bob.node, again, now) == [PeerAccepted(bob.node, start + 1)]
 
 
@@ -313,7 +319,7 @@ def test_a_node_without_group_agent_tells_where_those_are_that_have_one() -> Non
     group.until(lambda: group.joined(joiner), 10.0)
     # Who has no good ticket is told of nobody.
     bad = msgspec.structs.replace(ticket, seed=bytes(32)).claim(NodeId(MALLORY.public), "x", OWNER, "x")
-    knock(bob, greeting(group, joining=True), JoinRequest(bad))
+    knock(bob, greeting(group, bob, joining=True), JoinRequest(bad))
     group.run(0.1)
     told = [message for *_, message in ears.sent(JoinRefusal)]
     assert [(one.code, [each.node for each in one.contacts]) for one in told] == [
@@ -366,7 +372,7 @@ def test_a_joiner_does_not_believe_a_fake_group() -> None:
     joiner.start()
     for records in (held(SimGroup(5)[0]), founding):
         signed = tuple(record.signed for record in records)
-        peer = knock(joiner, greeting(group))
+        peer = knock(joiner, greeting(group, joiner))
         group.run(LIMITS.join_repeat_s + 0.1)  # Whoever was not believed is asked again only then.
         assert peer in [to for _, to, _ in ears.sent(JoinRequest)]
         ears.effects.clear()
@@ -374,3 +380,32 @@ def test_a_joiner_does_not_believe_a_fake_group() -> None:
         group.run(0.1)
         assert away(ears) == [(peer, "false_group")]
         assert not group.joined(joiner) and not held(joiner)
+
+
+def test_who_has_not_said_the_watchword_is_neither_told_nor_believed() -> None:
+    group, ears = friends(1)
+    ada, elsewhere = group[0], Contact(NodeId(OWNER.public), ("10.8.8.8:1",))
+    nowhere = Contact(ada.node, ("10.9.9.8:1",))
+    joiner = group.prepare_join(write_ticket(ticket_of(ada, group, contacts=(nowhere,))))
+    joiner.start()
+    group.run(0.5)
+    for at in (ada, joiner):
+        peer = knock(
+            at, ProofWanted(), JoinRefusal("not_admitting", "", (elsewhere,)), Refused("removed", "Go.")
+        )
+        group.run(0.1)
+        assert not at.core.admission.why_out()
+        hear(at, peer, ears.sent(Greeting)[-1][-1])
+        group.run(0.1)
+    assert {type(said) for *_, said in ears.sent(*ADMISSION_MESSAGES)} == {Greeting, Refused}
+    assert {said.membership for *_, said in ears.sent(Greeting)} == {b""}
+    assert elsewhere.node not in [dial.node for _, dial in ears.of(Dial)]
+
+
+def test_a_guests_relay_is_nobodys() -> None:
+    group, _ = friends()
+    ada, bob = group.computers
+    bob.contribute(msgspec.structs.replace(GIVES, relay="http://192.0.2.1:3340"))
+    group.until(lambda: bool(ada.core.presence.entry(bob.node).announcement.contribution.relay), 5.0)
+    group.answer(ada, GiveRole(group.owner(bob).id, Role.GUEST))
+    assert not ada.core.presence.entry(bob.node).announcement.contribution.relay

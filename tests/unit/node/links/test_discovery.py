@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from zeroconf.asyncio import AsyncServiceInfo
 
 from colla.model.ids import GroupId, NodeId
 from colla.node.links import discovery as discovery_module
-from colla.node.links.discovery import Discovery, group_hash
+from colla.node.links.discovery import Discovery, open_whereabouts, seal_whereabouts
 
 GROUP, OTHER_GROUP = GroupId(b"g" * 32), GroupId(b"h" * 32)
 A, B, C = (NodeId(bytes([number]) * 32) for number in (1, 2, 3))
@@ -52,29 +51,23 @@ async def test_a_network_without_multicast_is_no_error(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(
-    "properties",
+    "sealed",
     [
-        {},
-        {"group": group_hash(OTHER_GROUP), "node": B.hex()},
-        {"group": group_hash(GROUP)},
-        {"group": group_hash(GROUP), "node": "zz"},
-        {"group": group_hash(GROUP), "node": b"\xff\xfe"},
-        {"group": group_hash(GROUP), "node": "00ff"},
-        {"group": group_hash(GROUP), "node": A.hex()},
+        b"",
+        bytes(100),
+        seal_whereabouts(OTHER_GROUP, B, 1, ["127.0.0.1"]),
+        seal_whereabouts(GROUP, B, 1, ["127.0.0.1"])[:-1],
+        seal_whereabouts(GROUP, NodeId(b"short"), 1, ["127.0.0.1"]),
     ],
-    ids=["empty", "other-group", "no-node", "no-hex", "no-text", "short", "oneself"],
+    ids=["empty", "noise", "other-group", "cut", "no-node"],
 )
-def test_strange_announcements_are_ignored(properties) -> None:
-    info = AsyncServiceInfo(
-        discovery_module.SERVICE_TYPE,
-        f"x.{discovery_module.SERVICE_TYPE}",
-        port=1,
-        addresses=[bytes(4)],
-        properties=properties,
-    )
-    assert Discovery(GROUP, A, 4105, Found())._node_of(info) is None
+def test_strange_announcements_are_ignored(sealed: bytes) -> None:
+    assert open_whereabouts(GROUP, sealed) is None
 
 
-def test_a_groups_hash_does_not_give_its_id_away() -> None:
-    assert group_hash(GROUP) != group_hash(OTHER_GROUP)
-    assert GROUP.hex()[:16] not in group_hash(GROUP)
+def test_two_announcements_have_nothing_in_common_and_fit() -> None:
+    ips = [f"2001:db8::{number}" for number in range(1, 30)]
+    first, second = (seal_whereabouts(GROUP, A, 65535, ips) for _ in range(2))
+    assert not any(first[at : at + 6] in second for at in range(len(first) - 6))
+    assert len(b"sealed=" + first) <= 255
+    assert open_whereabouts(GROUP, first) == (A, tuple(f"[{ip}]:65535" for ip in ips[:8]))

@@ -17,8 +17,10 @@ from patience import eventually
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
+from colla.node.links import addresses
 from colla.node.links import relays as relay_module
 from colla.node.links import relays as relaying
+from colla.node.links.iroh_links import HEARSAY_S, Peer
 from colla.node.links.relays import CHALLENGE_CONTEXT, Relay, Relaying
 
 
@@ -47,11 +49,16 @@ async def test_it_joins_nodes_that_have_no_address_of_each_other(relay, bind) ->
     assert any(address == f"relay:{url}/" for address in b_heard.up[a.node_id])
 
 
-async def test_without_being_inserted_a_peers_relay_is_still_dialled(relay, bind) -> None:
+async def test_without_being_inserted_a_peers_relay_is_dialled_if_it_is_outside(
+    relay, bind, monkeypatch
+) -> None:
     url = f"http://127.0.0.1:{relay.port}"
     (a, _), (b, b_heard) = await bind(1), await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
     assert await b.use_relay(url)
+    assert not await a.dial(b.node_id, (f"relay:{url}",))
+    assert relay.counters().clients == 1
+    monkeypatch.setattr(addresses, "is_outside", lambda ip, own: True)
     assert await a.dial(b.node_id, (f"relay:{url}",))
     await b_heard.until(lambda: a.node_id in b_heard.up)
 
@@ -195,12 +202,13 @@ async def test_a_client_that_reads_nothing_loses_packets_and_nobody_else_does() 
 
 
 class Group:
-    """The group as one node sees it: which relays its present nodes offer."""
+    """The group as one node sees it: which relays its present nodes offer. The first is of its own member."""
 
     def __init__(self) -> None:
         self.offered: list[str] = []
         self.presence = SimpleNamespace(present=lambda: range(len(self.offered)), entry=self._entry)
-        self.membership = SimpleNamespace(node=lambda node: None)
+        self.membership = SimpleNamespace(node=lambda node: None, owner_of=lambda node: max(node, 0))
+        self.identity = SimpleNamespace(node=-1)
 
     def _entry(self, number: int) -> Any:
         contribution = Contribution(relay=self.offered[number])
@@ -303,3 +311,38 @@ async def test_a_relay_that_never_answered_is_dropped_with_its_member(made: Any)
     await eventually(lambda: links.used == group.offered)
     group.offered = []
     await eventually(lambda: not links.used)
+
+
+async def test_only_ones_own_member_names_a_relay_at_home(made: Any) -> None:
+    relays, group, links = made
+    inside = [
+        "http://127.0.0.1:631",
+        "http://169.254.169.254",
+        "http://[::ffff:10.0.0.1]",
+        "https://localhost",
+    ]
+    group.offered = ["http://10.0.0.2:3340", *inside, "http://192.88.99.1:3340"]
+    await relays.start("")
+    await eventually(lambda: links.used == ["http://10.0.0.2:3340", "http://192.88.99.1:3340/"])
+    assert relays.refused == inside
+
+
+async def test_a_relay_is_asked_at_the_address_that_was_judged(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [("192.88.99.1:3340",), ("192.88.99.1:3340", "10.0.0.1:3340")]
+
+    async def resolve(name: str, port: int) -> tuple[str, ...]:
+        return answers.pop(0)
+
+    monkeypatch.setattr(addresses, "resolve", resolve)
+    assert await addresses.relay_outside("http://relay.example:3340") == "http://192.88.99.1:3340/"
+    assert await addresses.relay_outside("http://relay.example:3340") is None
+
+
+def test_a_peer_that_is_said_to_be_everywhere_is_looked_for_in_few_places() -> None:
+    peer, tried = Peer(b"a", b"b", bytes(8), int), set()
+    for port in range(1, 1000):
+        peer.hear([f"10.0.0.1:{port}"], 0.0)
+        tried.update(peer.addresses)
+    assert len(tried) == addresses.ADDRESSES_MAX
+    peer.hear(["10.0.0.2:1"], HEARSAY_S + 1)
+    assert peer.addresses[0] == "10.0.0.2:1"
