@@ -1,6 +1,6 @@
 """Where uv is, the program that resolves and installs Python packages: wanted by who deploys and by who runs them.
 
-It comes with the extra `colla[python]`; one that the computer has anyway will do.
+It comes with the extra `python`; one that the computer has anyway will do.
 """
 
 from __future__ import annotations
@@ -8,7 +8,9 @@ from __future__ import annotations
 import importlib
 import shutil
 
-UV_HINT = "Install it: pip install 'colla[python]', or see https://docs.astral.sh/uv/"
+from colla.model.errors import install_hint
+
+UV_HINT = f"{install_hint('python')}, or see https://docs.astral.sh/uv/"
 
 
 def find_uv() -> str | None:

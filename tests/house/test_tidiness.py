@@ -15,6 +15,7 @@ FILE_LINES_MAX = 1500
 FUNCTION_LINES_MAX = 70
 # Written apart, so that this file does not find itself.
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")
+BY_OUR_NAME = re.compile(r"""\b((pip[3x]?|uv|tool) (install|add|run)|uvx)( +-\S+)* +['"]?colla\b|\bcolla\[""")
 TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
 # Never a part of a name: they say nothing about what a thing is.
 WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "managers", "worker", "workers"})
@@ -99,6 +100,15 @@ def test_nothing_is_left_for_later(root: Path) -> None:
         if UNFINISHED.search(line)
     ]
     assert not found, "\n".join(found)
+
+
+def test_nobody_is_told_to_install_what_bears_our_name_on_the_index(root: Path) -> None:
+    """That name is not ours."""
+    assert all(BY_OUR_NAME.search(way.format("colla")) for way in ("pip install -U {}", "{}[wasm]", "uvx {}"))
+    below = [path for folder in (*FOLDERS, "examples", "lab") for path in (root / folder).rglob("*")]
+    texts = [path for path in (*below, *root.glob("*")) if path.suffix in TEXT_SUFFIXES and path.is_file()]
+    found = [path for path in texts if BY_OUR_NAME.search(" ".join(path.read_text("utf-8").split()))]
+    assert not found, "say how to install from a checkout"
 
 
 def test_names_say_what_a_thing_is(product_sources: list[Any]) -> None:

@@ -30,7 +30,7 @@ from colla.client.types import (
 from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
-INSTALL_LINE = "pip install colla"
+INSTALL_LINE = "# Install colla from a checkout of its source: in that folder, pip install ."
 EXPIRY_S_MAX = 366 * 24 * 3600.0
 
 MemberArgument = Annotated[str, typer.Argument(help="The member's name, as `colla members` shows it.")]
@@ -97,7 +97,8 @@ async def invite(
     until = moment_text(answer.expires_s)
     here.out.note(f"For {whom}, until {until}. Send these two lines; treat them like a key.")
     here.out.say(INSTALL_LINE)
-    here.out.say(f"colla join {answer.ticket}")
+    # `echo` is a part of the shell: the ticket is the argument of no process.
+    here.out.say(f"echo {answer.ticket} | colla join")
     if qr:
         here.out.say(_qr_text(answer))
 

@@ -175,8 +175,8 @@ async def create(
 
 async def join(
     here: Here,
-    ticket: Annotated[list[str], typer.Argument(help="The ticket, as `colla invite` printed it.")],
     gives: Gives,
+    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="")] = None,
     member: MemberOption = None,
     computer: ComputerOption = None,
     port: PortOption = 0,
@@ -186,14 +186,22 @@ async def join(
 ) -> None:
     """Join a group with a ticket, and start this computer's node.
 
+    The ticket is read from stdin, or asked for: an argument could be seen by every user of this computer.
     Asks what this computer should give; where nobody can answer it gives nothing until you say `colla contribute`.
     """
-    from colla.node.group_folder import prepare_join
+    from colla.node.group_folder import prepare_join, ticket_in
 
-    # Chats break long lines, and people paste the whole command.
-    text = "".join(word for word in ticket if word not in ("colla", "join"))
+    if words:
+        raise CollaError(
+            "bad_usage",
+            "A ticket is no argument: every user of this computer can see those.",
+            "Run `colla join` alone and paste it. If others may have looked, have it revoked and ask for a new one.",
+        )
+    if sys.stdin.isatty():
+        here.out.note("Paste the ticket, then press Enter:")
+    text = ticket_in(sys.stdin)
     mine = inspect_computer(here.home)
-    if gives.says_something or here.out.json or not sys.stdin.isatty():
+    if gives.says_something or here.out.json or not _turn_to_person():
         contribution = decide(gives, GIVES_NOTHING, mine)
     else:
         contribution = ask_contribution(here.out, mine)
@@ -222,6 +230,16 @@ async def join(
     _say_ready(here, folder, node, contribution)
     async with Client(folder) as client:
         await warn_of_unbounded(here.out, client, contribution)
+
+
+def _turn_to_person() -> bool:
+    """Whether somebody can answer questions. After a ticket from a pipe, their terminal becomes the input."""
+    if not sys.stdin.isatty() and sys.stdout.isatty():
+        try:
+            sys.stdin = Path("/dev/tty").open()  # noqa: SIM115 (for as long as the command runs)
+        except OSError:
+            return False
+    return sys.stdin.isatty()
 
 
 async def _wait_until_joined(folder: Path, timeout_s: float, tell: Callable[[str], None]) -> NodeReport:
@@ -458,9 +476,9 @@ def add(app: typer.Typer, group: typer.Typer) -> None:
         app,
         GROUP_PANEL,
         examples=(
-            "colla join colla1…",
-            "colla join colla1… --give all --computer nas",
-            "colla join colla1… --give nothing",
+            "colla join",
+            "echo colla1… | colla join --give all --computer nas",
+            "colla join --give nothing < invitation.txt",
         ),
     )(join)
     command(app, COMPUTER_PANEL, examples=("colla up", "colla up --background"))(up)

@@ -23,7 +23,7 @@ import msgspec
 
 from colla.client.deploying import CONTAINER, NOTHING_SAID, DeployPlan, Said
 from colla.client.images import AddedFile
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, install_hint
 from colla.model.ids import check_name
 from colla.model.service import (
     OUTGOING_USE,
@@ -97,9 +97,7 @@ def _load(path: Path) -> dict[Any, Any]:
     try:
         import yaml
     except ImportError:
-        raise CollaError(
-            "not_installed", "Compose files need PyYAML.", "pip install 'colla[container]'"
-        ) from None
+        raise CollaError("not_installed", "Compose files need PyYAML.", install_hint("container")) from None
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)

@@ -56,7 +56,7 @@ def find_group(base: Path, name: str | None) -> Path:
         raise CollaError(
             "no_group",
             "This computer is in no group yet.",
-            "Found one with `colla group create NAME`, or join one with `colla join TICKET`.",
+            "Found one with `colla group create NAME`, or join one with `colla join`.",
         )
     if len(found) > 1:
         names = ", ".join(path.name for path in found)

@@ -20,6 +20,7 @@ from colla.environments.program import Driver
 from colla.environments.protocol import EnvironmentFault
 from colla.environments.runtime import RuntimeFolder
 from colla.environments.static import StaticDriver
+from colla.model.errors import install_hint
 
 EXIT_TAKEN: Final = 75
 """Another program lives in the folder (EX_TEMPFAIL)."""
@@ -42,7 +43,7 @@ def make_driver(kind: str, instance: str, folder: RuntimeFolder, isolation: str)
         return ContainerDriver(instance, folder)
     except ModuleNotFoundError as error:
         raise EnvironmentFault(
-            "not_installed", f"{error.name} is not installed.", f"pip install 'colla[{kind}]'"
+            "not_installed", f"{error.name} is not installed.", install_hint(kind)
         ) from None
 
 

@@ -34,3 +34,8 @@ class InvariantViolation(AssertionError):
     def __init__(self, message: str, story: str = "") -> None:
         super().__init__(f"{message}\n{story}" if story else message)
         self.story = story
+
+
+def install_hint(extra: str) -> str:
+    """How to get an optional part. Never by our name, which on the index of packages is not ours."""
+    return f"In the checkout that colla was installed from: pip install '.[{extra}]'"

@@ -11,7 +11,7 @@ import logging
 import shutil
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from random import SystemRandom
 
@@ -153,6 +153,30 @@ def prepare_join(
         make_key(folder, NODE_KEY)
         write_settings(folder, settings)
     return home / name
+
+
+def ticket_in(lines: Iterable[str]) -> str:
+    """The ticket in what a person pastes, read no further than to its end. Raises `CollaError` as `read_ticket`.
+
+    Chats break long lines, and people paste the whole invitation.
+    """
+    text = ""
+    for line in lines:
+        words = line.partition("#")[0].partition("|")[0].split()
+        text += "".join(words[1:] if words[:1] == ["echo"] else words)
+        if not text:
+            continue
+        try:
+            read_ticket(text)
+        except CollaError as error:
+            if error.code != "ticket_truncated" or not line.strip():
+                raise
+        else:
+            break
+    if not text:
+        raise CollaError("bad_usage", "No ticket was given.", "As in: echo colla1… | colla join")
+    read_ticket(text)
+    return text
 
 
 def add_founding(folder: Path, group: GroupId, durable: Durable) -> None:

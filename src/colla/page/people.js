@@ -61,7 +61,7 @@ function Invite({ look }) {
     const invitation = await ask('POST', 'invite', { my_computer: whom === 'mine', role: whom === 'guest' ? 'guest' : 'member' })
     // Capitals make a code of fewer squares, and the same ticket.
     const code = await ask('POST', 'page/code', { text: invitation.ticket.toUpperCase() })
-    return { ...invitation, code, line: `colla join ${invitation.ticket}` }
+    return { ...invitation, code, line: `echo ${invitation.ticket} | colla join` }
   }, look)
   const submit = event => { event.preventDefault(); make() }
   const take = async () => { await navigator.clipboard.writeText(made.line); copy(true) }

@@ -139,7 +139,8 @@ def test_elimination_is_confirmed(
 def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
     node.answer("POST invite", types.InviteAnswer("colla1abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-computer")
-    assert result.stdout == "pip install colla\ncolla join colla1abc\n"
+    install, join = result.stdout.splitlines()
+    assert "checkout" in install and join == "echo colla1abc | colla join"
     (asked,) = node.bodies("POST invite")
     assert (asked["my_computer"], asked["expiry_s"], asked["role"], asked["uses"]) == (
         True,

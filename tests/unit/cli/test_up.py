@@ -150,7 +150,7 @@ async def test_a_node_that_never_answers_is_stopped(home: Path, spawned: list[Pa
     ],
 )
 def test_a_ticket_that_is_not_right(colla: Colla, home: Path, text: str, part: str) -> None:
-    result = colla("join", text)
+    result = colla("join", input=text)
     assert result.exit_code == 1 and part in result.stderr
     assert not (home / "choir").exists()
 
@@ -158,7 +158,10 @@ def test_a_ticket_that_is_not_right(colla: Colla, home: Path, text: str, part: s
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: list[Path]) -> None:
     text = ticket(time.time() + 99)
-    result = colla("join", "colla", "join", text[:20], text[20:], "--member", "ben", "--computer", "laptop")
+    refused = colla("join", text)
+    assert refused.exit_code and "no argument" in refused.stderr and not spawned
+    pasted = f"# Install it\necho {text[:20]}\n{text[20:]} | colla join\nSee you!"
+    result = colla("join", "--member", "ben", "--computer", "laptop", input=pasted)
     assert result.exit_code == 0 and "It gives nothing" in result.stderr
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert settings["ticket"] == text and settings["contribution"]["agents"] == ["user"]
@@ -167,7 +170,7 @@ def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: l
 
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_joining_with_a_contribution(colla: Colla, home: Path, spawned: list[Path]) -> None:
-    assert colla("join", ticket(time.time() + 99), "--give", "all", "--own-only").exit_code == 0
+    assert colla("join", "--give", "all", "--own-only", input=ticket(time.time() + 99)).exit_code == 0
     given = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
     assert len(given["agents"]) == 5 and given["own_only"] is True
 
@@ -194,7 +197,7 @@ def test_a_refusal_leaves_nothing(
 ) -> None:
     samples.node = msgspec.structs.replace(samples.node, joined=False, join_problem=problem, join_again=again)
     monkeypatch.setattr(up, "STOP_TIMEOUT_S", 0.0)
-    result = colla("join", ticket(time.time() + 99), "--timeout", "60" if code == 1 else "1")
+    result = colla("join", "--timeout", "60" if code == 1 else "1", input=ticket(time.time() + 99))
     assert result.exit_code == code and part in result.stderr
     assert spawned and not (home / "choir").exists()
 

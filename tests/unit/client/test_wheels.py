@@ -93,7 +93,7 @@ def test_without_uv_it_says_what_to_install(service: Path, monkeypatch: pytest.M
     monkeypatch.setattr(wheels, "find_uv", lambda: None)
     with pytest.raises(CollaError) as raised, staged(service, PackagesWanted("requirements.txt", TARGETS)):
         pass
-    assert raised.value.code == "uv_missing" and "colla[python]" in raised.value.hint
+    assert raised.value.code == "uv_missing" and ".[python]" in raised.value.hint
 
 
 @pytest.mark.parametrize(

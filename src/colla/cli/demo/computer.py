@@ -31,6 +31,7 @@ class Order(msgspec.Struct, frozen=True):
     do: str
     id: int = 0
     words: tuple[str, ...] = ()
+    said: str = ""
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -53,7 +54,7 @@ def adopt_orphans() -> None:
 def run(home: str, order: Order) -> None:
     """Run one command and tell how it ended."""
     line = [sys.executable, "-m", "colla", *order.words, "--home", home]
-    ended = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
+    ended = subprocess.run(line, input=order.said, capture_output=True, text=True, errors="replace")
     say(Done(order.id, ended.returncode, ended.stdout, ended.stderr))
 
 

@@ -77,9 +77,9 @@ class Computer:
         assert self._process is not None and self._process.stdin is not None
         self._process.stdin.write(msgspec.json.encode(order) + b"\n")
 
-    async def colla(self, *words: str) -> str:
-        """Run a command of colla there and return its output. Raises `CollaError` with what it said when it failed."""
-        order = Order("run", next(self._ids), words)
+    async def colla(self, *words: str, said: str = "") -> str:
+        """Run a command of colla there, with `said` as its input, and return its output. Raises `CollaError` with what it said when it failed."""
+        order = Order("run", next(self._ids), words, said)
         self._waiting[order.id] = asyncio.get_running_loop().create_future()
         self._order(order)
         done = await asyncio.wait_for(self._waiting[order.id], COMMAND_TIMEOUT_S)

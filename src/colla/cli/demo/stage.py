@@ -249,7 +249,7 @@ class Stage:
         async with self.computers[inviter].client() as client:
             ticket = (await client.invite(InviteRequest(my_computer=same))).ticket
         names = ("--member", computer.owner, "--computer", computer.name, "--no-lan")
-        await computer.colla("join", ticket, *names, *words)
+        await computer.colla("join", *names, *words, said=ticket)
         self.screen.line(f"{computer.name} of {computer.owner} joined by a ticket of {inviter}")
 
     # -- services and their client ----------------------------------------------------------------------------
