@@ -94,6 +94,7 @@ HEALTH = {
 }
 
 NOTICES = {
+    "trace_damaged": "A line of this computer's audit could not be read from the disk.",
     "addresses_damaged": "The last address of a computer could not be read from the disk.",
     "admitted": "A computer joined the group.",
     "agents_restarted": "The agents of this node began anew from the disk, after a fault or when the disk refused a write.",

@@ -116,29 +116,22 @@ async def test_refusals_send_a_joiner_to_few_places(two: tuple[Computer, Compute
         contacts = [
             Contact(NodeId(SecretKey(bytes([20 + n]) * 32).public), tuple(places[n::12])) for n in range(12)
         ]
+
+        def refuse(node: NodeId, frame: bytes) -> None:
+            her.set_accepted(node, True)
+            if isinstance(CODEC.open(frame)[0], JoinRequest):
+                mallory.say(
+                    node, *(JoinRefusal("not_admitting", "", tuple(contacts[n::3])) for n in range(3))
+                )
+            else:
+                word = admission.watchword(ticket.group, her.node_id, node)
+                mallory.say(node, admission.Greeting(word, admission.PROTOCOL_VERSIONS, 1, b"", answer=False))
+
+        mallory.frame_received = refuse
         cellar.start()
-        await mallory.until(lambda: bool(mallory.frames))
-        (node,) = mallory.frames
-        her.set_accepted(node, True)
-        word = (
-            admission.watchword(ticket.group, her.node_id, node)
-            if hasattr(admission, "watchword")
-            else ticket.group
-        )
-
-        def asked() -> bool:
-            mallory.say(node, admission.Greeting(word, admission.PROTOCOL_VERSIONS, 1, b""))
-            return any(isinstance(message, JoinRequest) for message in mallory.told(node))
-
-        await mallory.until(asked)
-        mallory.say(node, *(JoinRefusal("not_admitting", "", tuple(contacts[n::3])) for n in range(3)))
-
-        async def gave_up() -> bool:
-            return bool((await cellar.ask(lambda client: client.node())).join_problem)
-
-        await mallory.until(lambda: node not in mallory.up)
-        await eventually(gave_up, "the attempt is over")
-        assert 0 < len(select.select(ports, [], [], 0)[0]) <= 12
+        await eventually(lambda: select.select(ports, [], [], 0)[0], "it follows her word")
+        await mallory.until(lambda: bool(mallory.closed))  # The attempt is over.
+        assert len(select.select(ports, [], [], 0)[0]) <= 12
 
 
 async def test_a_members_relay_leads_into_nobodys_own_networks(two: tuple[Computer, Computer]) -> None:

@@ -224,6 +224,8 @@ def _show_status(here: Here, report: StatusReport) -> None:
 
 def _done(here: Here, answer: ChangedAnswer, text: str) -> None:
     here.out.result(answer, f"{text} Known on {count_text(answer.copies, 'computer')}.")
+    for warning in () if here.out.json else answer.warnings:
+        here.out.warn(warning)
 
 
 async def role(
@@ -279,6 +281,18 @@ async def retire_node(
     async with here.client() as client:
         answer = await client.retire_computer(name, reason)
     _done(here, answer, f"{name} does not belong to the group any more.")
+
+
+async def audit(here: Here) -> None:
+    """List who was let in by whom, roles, removals, commands run beside replicas, and keys of secrets that were given.
+
+    Who came and went is kept for good. Of commands and keys each computer keeps the last thousand of its own, with the
+    commands' arguments; those of others are shown for as long as the group keeps their events.
+    """
+    async with here.client() as client:
+        found = await client.audit()
+    columns = ("AT", "KIND", "TOLD BY", "WHAT")
+    here.out.rows(found, columns, lambda line: (moment_text(line.at_s), line.kind, line.computer, line.text))
 
 
 async def tickets(
@@ -388,6 +402,7 @@ def add(app: typer.Typer, group: typer.Typer) -> None:
         name="retire",
         examples=("colla node retire laptop --reason 'lost in the train'",),
     )(retire_node)
+    command(app, GROUP_PANEL, examples=("colla audit", "colla audit | grep exec"))(audit)
     command(app, GROUP_PANEL, examples=("colla tickets", "colla tickets --all"))(tickets)
     command(app, GROUP_PANEL, examples=("colla revoke 3fa85f64",))(revoke)
     command(app, SERVICES_PANEL, name="rename", examples=("colla rename blog journal",))(rename_service)

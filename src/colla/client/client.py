@@ -147,6 +147,10 @@ class Client:
         """Who was removed or left."""
         return await self._call("GET", "members/former", tuple[types.FormerMemberReport, ...])
 
+    async def audit(self) -> tuple[types.AuditLine, ...]:
+        """Who was let in by whom, roles, removals, commands beside replicas and keys given, oldest first."""
+        return await self._call("GET", "audit", tuple[types.AuditLine, ...])
+
     async def give_role(self, member: str, role: str) -> types.ChangedAnswer:
         """Let the member be administrator, member or guest. Raises `CollaError` (`not_allowed`, `last_administrator`…)."""
         path = f"members/{_quoted(member)}/role"

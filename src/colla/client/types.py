@@ -409,9 +409,22 @@ class DelegatesRequest(msgspec.Struct, frozen=True):
 
 
 class ChangedAnswer(msgspec.Struct, frozen=True):
-    """The change is durable on `copies` computers."""
+    """The change is durable on `copies` computers. `warnings` say what should be done now."""
 
     copies: int
+    warnings: tuple[str, ...] = ()
+
+
+class AuditLine(msgspec.Struct, frozen=True):
+    """Something that was done, by the word and the clock of `computer`.
+
+    `kind` is founded, joined, role_changed, removed, left, retired, revoked, exec or keys_given.
+    """
+
+    at_s: float
+    kind: str
+    text: str
+    computer: str
 
 
 class TicketReport(msgspec.Struct, frozen=True):

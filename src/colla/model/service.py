@@ -261,7 +261,7 @@ class SealedSecret(msgspec.Struct, frozen=True):
     """One secret as the catalogue gives it. `id` (the digest of its record) changes with every new value.
 
     `keys` are for the nodes that could read it from the start; `set_ms` is when it was set (Unix time), `author` on
-    which node.
+    which node, `past` the newest acts of the membership that were known there.
     """
 
     name: str
@@ -270,6 +270,7 @@ class SealedSecret(msgspec.Struct, frozen=True):
     sealed: bytes
     set_ms: int
     author: NodeId
+    past: tuple[bytes, ...] = ()
 
 
 def is_secret_name(name: str) -> bool:

@@ -173,7 +173,7 @@ class Node:
         self.forwards = Forwards(resolver, tunnels, SystemRandom())
         self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer)
         self.relaying = Relaying(core, links)
-        self.questions = ReplicaQuestions(core, links, replicas)
+        self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
         self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver, self.forwards)
         self.ways_door = WaysDoor(
             core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses())

@@ -5,6 +5,7 @@ JSON; the answers of several are merged here. Who may change a service (its owne
 need the leave of the computer's owner, too, and that owner may ask about all that runs there. Back-pressure goes the
 whole way: a reader that is slow slows the streams, and what a replica writes meanwhile is bounded on its computer's
 disk, where the oldest lines go first. Who hangs up ends the answer, and with it the command.
+No command runs before its trace is on this computer's disk.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final, Literal
 
 import msgspec
@@ -20,6 +21,7 @@ import msgspec
 from colla.client.types import ExecOutputReport, LogLineReport, ReplicaStatsReport
 from colla.core.node import Core
 from colla.core.services.catalogue import may_change
+from colla.core.talk.happenings import TraceCommand
 from colla.environments.protocol import ExecRequest, LogLine
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
@@ -65,7 +67,14 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 class ReplicaQuestions:
     """Asks, and answers what others ask."""
 
-    def __init__(self, core: Callable[[], Core], links: Links, replicas: Replicas) -> None:
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        links: Links,
+        replicas: Replicas,
+        ask: Callable[[TraceCommand], Awaitable[object]],
+    ) -> None:
+        self._ask = ask
         self._core = core
         self._links = links
         self._replicas = replicas
@@ -191,7 +200,7 @@ class ReplicaQuestions:
     async def _answer_of(self, node: NodeId, question: Question) -> AsyncIterator[Line]:
         """The lines of one computer, this one or another. Raises `CollaError`: `unreachable`, or why it does not answer."""
         if node == self._core().identity.node:
-            async for line in self._answer(question):
+            async for line in self._answer(node, question):
                 yield line
             return
         try:
@@ -243,7 +252,7 @@ class ReplicaQuestions:
             try:
                 if refusal := self._refusal(peer, question):
                     raise CollaError("not_allowed", refusal)
-                async for line in self._answer(question):
+                async for line in self._answer(peer, question):
                     await stream.write(msgspec.json.encode(line) + b"\n")
             except CollaError as error:
                 await stream.write(msgspec.json.encode(Line(problem=str(error))) + b"\n")
@@ -267,7 +276,7 @@ class ReplicaQuestions:
             return f"This computer {what} at once."
         return ""
 
-    async def _answer(self, question: Question) -> AsyncIterator[Line]:
+    async def _answer(self, asker: NodeId, question: Question) -> AsyncIterator[Line]:
         """About the replicas of this computer. Raises `CollaError`."""
         core = self._core()
         name = core.node_name(core.identity.node)
@@ -280,6 +289,7 @@ class ReplicaQuestions:
         for replica, client in able:
             match question.what:
                 case "exec":
+                    await self._ask(TraceCommand(asker, question.service, question.command))
                     request = ExecRequest(command=question.command, timeout_s=question.timeout_s)
                     async for output in client.exec(replica, request):
                         yield Line(output=ExecOutputReport(name, output.text, output.code))

@@ -91,7 +91,11 @@ class Group:
         replicas: Any = SimpleNamespace(
             of=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
-        self.asking[name] = ReplicaQuestions(lambda: core, links, replicas)
+        self.asking[name] = ReplicaQuestions(lambda: core, links, replicas, self.trace)
+
+    async def trace(self, request: Any) -> None:
+        if "untraced" in request.command:
+            raise CollaError("disk_full", "The disk is full.")
 
     async def open_stream(self, asker: NodeId, node: NodeId) -> MemoryStream:
         if node.decode() not in self.asking:
@@ -181,3 +185,10 @@ async def test_whoever_asks_nothing_is_hung_up(group: Group) -> None:
         await group.asking["a"].serve(NodeId(b"b"), far)
         with pytest.raises(LinkError):
             await near.read(1)
+
+
+async def test_no_command_runs_without_its_trace(group: Group) -> None:
+    group.add("a", ANNA)
+    group.add("b", BEN, Program())
+    (output,) = [line async for line in group.asking["a"].run(SERVICE, ("untraced",), 5.0, "")]
+    assert "disk is full" in output.problem and not output.text

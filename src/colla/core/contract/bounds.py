@@ -364,6 +364,9 @@ class HappeningsConfig(msgspec.Struct, frozen=True):
     """Of one kind about one service so many at once, then one in such a time: what flaps fills nobody's history."""
     told_about_max: int = 1024
     told_pending_max: int = 64
+    traces_kept: int = 1000
+    """A computer keeps so many of the commands that ran on it, and as many of the keys that it gave, beyond the group's events."""
+    trace_chars_max: int = 1000
     subscribers_max: int = 256
     found_max: int = 256
     found_bytes_max: int = 1024 * 1024

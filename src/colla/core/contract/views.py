@@ -80,6 +80,9 @@ class MembershipView(Protocol):
     def role_of(self, node: NodeId) -> Role | None:
         """The role of the member whose node it is; None for who belongs to nobody."""
 
+    def heads(self) -> tuple[bytes, ...]:
+        """The digests of the newest acts known here: removals, retirements, roles, revocations."""
+
     def writer(self, record: Record) -> Writer | None:
         """Whose word a record is, in any topic; None when it does not count: its author never belonged, or did not
         any more when it wrote it, as far as whoever removed it had seen.

@@ -6,5 +6,6 @@ membership   the result as all rooms read it, and who may change it
 admission    who may speak: the handshake on each link; a joiner's ticket is judged here (`judge_join`)
 tickets      the record and the text of an invitation; only reads and writes them
 founding     the first record of a group
+history      the records read as a story, for `colla audit`
 requests     what the API asks
 """

@@ -407,6 +407,13 @@ class Lineage:
         assert known is not None
         return known
 
+    def up_to(self, heads: Sequence[bytes]) -> ActSet:
+        """These acts, and all that they knew."""
+        known: ActSet = 0
+        for place in [self._places[one] for one in heads if one in self._places]:
+            known |= self.known_to(place) | 1 << place
+        return known
+
     def heads(self) -> tuple[bytes, ...]:
         """The digests of the acts that no other act knew, sorted."""
         covered: ActSet = 0

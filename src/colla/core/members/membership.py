@@ -125,6 +125,11 @@ class Membership:
         owner = self.owner_of(node)
         return self.role(owner) if owner is not None else None
 
+    @property
+    def roster(self) -> Roster:
+        """All that was resolved, to be read only."""
+        return self._roster
+
     # What counts.
 
     def through(self, log: Log) -> int | None:

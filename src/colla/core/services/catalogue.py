@@ -56,6 +56,7 @@ KINDS: tuple[str, ...] = (
 )
 DELEGATES_MAX = 64
 REVISION_MAX = 2**31
+PAST_MAX = 64
 KEYS_MAX = 64
 """Computers for which the key of one secret is wrapped."""
 VERSION_MAX = 2**53
@@ -110,11 +111,13 @@ class Delegates(msgspec.Struct, frozen=True, array_like=True):
 class SecretBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of `secret`. `sealed` is the value under a content key of its own (empty: the secret was taken away); `keys`
     is that key, wrapped. `revision` grows with each change of the secret, so that the versions of a service do.
+    `past` are the newest acts of the membership that its author knew.
     """
 
     revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
     keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=KEYS_MAX)] = ()
     sealed: bytes = b""
+    past: Annotated[tuple[bytes, ...], Meta(max_length=PAST_MAX)] = ()
 
 
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
@@ -558,7 +561,9 @@ class Catalogue:
             if body.sealed and len(found) < SECRETS_MAX:
                 name, set_ms = secret_of(key)[1], winner.stamp.wall_ms
                 found.append(
-                    SealedSecret(name, winner.digest, body.keys, body.sealed, set_ms, winner.log.node)
+                    SealedSecret(
+                        name, winner.digest, body.keys, body.sealed, set_ms, winner.log.node, body.past
+                    )
                 )
         return revisions, tuple(found)
 

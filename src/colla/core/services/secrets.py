@@ -19,7 +19,7 @@ from colla.core.contract.effects import DropCell, StoreCell
 from colla.core.contract.hearing import hears
 from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
-from colla.core.services.catalogue import KEYS_MAX, Catalogue, SecretBody, secret_key
+from colla.core.services.catalogue import KEYS_MAX, PAST_MAX, Catalogue, SecretBody, secret_key
 from colla.core.services.messages import KeysAnswer, KeysErrand
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
@@ -252,10 +252,11 @@ class SecretWriting:
         existing = self._catalogue.changeable(service, author)
         self._check(existing, values)
         nodes = self._readers(existing.owner, author)
+        past = self._membership.heads()[:PAST_MAX]
         items = []
         for name, value in values:
             keys, sealed = seal_value(self._identity.group, service, name, value, nodes, self._rng)
-            body = SecretBody(self._catalogue.next_secret_revision(service, name), keys, sealed)
+            body = SecretBody(self._catalogue.next_secret_revision(service, name), keys, sealed, past)
             items.append((secret_key(service, name), encode_body(body)))
         return items
 

@@ -9,6 +9,7 @@ streams of records, in two topics, so that a talkative application pushes nothin
 from __future__ import annotations
 
 import re
+import shlex
 from collections import deque
 from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar
@@ -46,7 +47,7 @@ from colla.core.services.requests import (
     SetReplicas,
 )
 from colla.core.talk.journal import HeldRequests, Journal, author_of
-from colla.model.errors import CollaError
+from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, MemberId, NodeId, ServiceId, random_id, short
 from colla.model.record import TOPIC_EVENTS, TOPIC_HAPPENINGS, TOPIC_MESSAGES, Key, Record, encode_body
 
@@ -69,10 +70,11 @@ TOLD_TO_ALL = {
     "keys_given": "keys_given",
 }
 """Kinds of notices that concern the whole group, and of the events that they become."""
-ALWAYS_TOLD = ("keys_given",)
+ALWAYS_TOLD = ("keys_given", "exec")
 """Kinds of events that are traces: none is left out for coming too often."""
 SUBSCRIBER_CELL_PREFIX = "subscriber/"
 PLACE_BYTES = 8
+TRACE_CELL_PREFIX = "trace/"
 SUBSCRIBER_CHARS_MAX = 64
 
 _NO_OR_KEY = Meta(max_length=KEY_BYTES)
@@ -94,6 +96,14 @@ class Happened(msgspec.Struct, frozen=True, array_like=True):
     service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)] = ServiceId(b"")
     node: Annotated[NodeId, _NO_OR_KEY] = NodeId(b"")
     member: Annotated[MemberId, _NO_OR_KEY] = MemberId(b"")
+
+
+class Trace(msgspec.Struct, frozen=True, array_like=True):
+    """An event that people may ask for much later, and which computer told it when (Unix time)."""
+
+    at_ms: int
+    author: NodeId
+    event: Happened
 
 
 _published = msgspec.msgpack.Decoder(Published)
@@ -179,6 +189,14 @@ class Subscriber(msgspec.Struct, frozen=True):
     place: int
 
 
+class TraceCommand(Request, frozen=True):
+    """That computer is about to have a command run beside a replica here. Answer: None, once the trace is on the disk."""
+
+    asker: NodeId
+    service: ServiceId
+    command: tuple[str, ...]
+
+
 class FollowingDue(Timer, frozen=True):
     """A request for events was held back for long enough. Stale once it is answered."""
 
@@ -208,6 +226,7 @@ class Happenings:
         )
         self._held: HeldRequests[FindEvents] = HeldRequests(self._config, outbox, FollowingDue)
         self._telling = Telling(self._config)
+        self._traces = OwnTraces(self._config, outbox, durable)
         self._untold: deque[Happened] = deque(maxlen=self._config.told_pending_max)
         self._changing: dict[int, Happened] = {}
 
@@ -342,13 +361,43 @@ class Happenings:
     def _answer(self, request_id: int, result: Any) -> None:
         self._setting.outbox.put(Answer(request_id, result))
 
+    # Traces.
+
+    @hears(TraceCommand)
+    def trace_command(self, request_id: int, request: TraceCommand, now: Instant) -> None:
+        """The group is told the program; its arguments, which may hold passwords, stay on this computer."""
+        setting = self._setting
+        member = setting.membership.owner_of(request.asker) or MemberId(b"")
+        who = f"{_member(setting, member)} on {setting.name(request.asker)}"
+        where = f"beside {_service(setting, request.service)} on {setting.name(setting.me)}"
+        brief, whole = (
+            f"{who} ran {where}: {shlex.join(words)}" for words in (request.command[:1], request.command)
+        )
+        event = Happened("exec", brief, request.service, request.asker, member)
+        self._traces.keep(Trace(now.wall_ms, setting.me, replace(event, text=whole)))
+        self._tell(event, now)
+        self._answer(request_id, None)
+
+    def traces(self) -> list[Trace]:
+        """Those that this computer keeps of itself, and those of others that are still among the group's events."""
+        found = self._traces.all()
+        for place, record in self.journal.after(0):
+            one = self._read(place, record)
+            if one is not None and one.kind in ALWAYS_TOLD and one.author != self._setting.me:
+                event = Happened(one.kind, one.text, one.service, one.about_node, one.about_member)
+                found.append(Trace(one.at_ms, one.author, event))
+        return found
+
     # What the group tells.
 
     def noticed(self, notice: Notice, now: Instant) -> None:
         """This node told its people something: perhaps it concerns everybody."""
         kind = self._telling.kind_of(notice, now)
         if kind:
-            self._tell(event_of_notice(self._setting, kind, notice), now)
+            event = event_of_notice(self._setting, kind, notice)
+            if kind in ALWAYS_TOLD:
+                self._traces.keep(Trace(now.wall_ms, self._setting.me, event))
+            self._tell(event, now)
 
     def requested(self, request_id: int, request: Any, now: Instant) -> None:
         """A member changes the group or a service at this node: when it is done, everybody hears of it."""
@@ -480,6 +529,38 @@ class Subscribers:
     def _put(self, name: str, place: int) -> None:
         self._places[name] = place
         self._outbox.persist(StoreCell(SUBSCRIBER_CELL_PREFIX + name, place.to_bytes(PLACE_BYTES)))
+
+
+class OwnTraces:
+    """The newest traces of this computer, of each kind, in cells: everyday events push none of them out."""
+
+    def __init__(self, config: HappeningsConfig, outbox: Outbox, durable: Durable) -> None:
+        self._config = config
+        self._outbox = outbox
+        self._kept: dict[int, Trace] = {}
+        for name in sorted(name for name in durable.cells if name.startswith(TRACE_CELL_PREFIX)):
+            try:
+                number = int(name.removeprefix(TRACE_CELL_PREFIX), 16)
+                self._kept[number] = msgspec.msgpack.decode(durable.cells[name], type=Trace)
+            except (ValueError, *UNDECODABLE):
+                outbox.notify("trace_damaged", "A line of this computer's audit cannot be read any more.")
+                outbox.persist(DropCell(name))
+
+    def all(self) -> list[Trace]:
+        """Oldest first."""
+        return list(self._kept.values())
+
+    def keep(self, trace: Trace) -> None:
+        """One more, perhaps for the oldest of its kind."""
+        event, number = trace.event, max(self._kept, default=0) + 1
+        self._kept[number] = trace = replace(
+            trace, event=replace(event, text=event.text[: self._config.trace_chars_max])
+        )
+        self._outbox.persist(StoreCell(f"{TRACE_CELL_PREFIX}{number:016x}", msgspec.msgpack.encode(trace)))
+        alike = [at for at, one in self._kept.items() if one.event.kind == event.kind]
+        for old in alike[: -self._config.traces_kept]:
+            del self._kept[old]
+            self._outbox.persist(DropCell(f"{TRACE_CELL_PREFIX}{old:016x}"))
 
 
 class Telling:

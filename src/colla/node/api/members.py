@@ -29,6 +29,7 @@ from colla.core.services.requests import AdoptService, ModifyService, NameDelega
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
+from colla.node.api.audit import renewals
 from colla.node.api.computer import node_report
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
 from colla.node.api.services import service_reports
@@ -70,6 +71,7 @@ async def _status(call: Call[None]) -> types.StatusReport:
         if former is not None:
             name = core.shown_name(existing)
             warnings.append(f"{name} has stopped: {former.text} `colla adopt {name}` lets it run on.")
+    warnings += renewals(core)
     for service in services:
         running = len(service.locations)
         if service.active and service.secrets_missing:
@@ -155,7 +157,8 @@ async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
 
 async def _change(call: Call[Any], request: Request) -> types.ChangedAnswer:
     changed: GroupChanged = await call.ask(request)
-    return types.ChangedAnswer(changed.copies)
+    ended = isinstance(request, RemoveMember | RetireComputer)
+    return types.ChangedAnswer(changed.copies, renewals(call.core) if ended else ())
 
 
 def _computer_called(call: Call[Any], name: str) -> NodeId:

@@ -48,6 +48,9 @@ class Members:
     def nodes(self) -> tuple[NodeInfo, ...]:
         return tuple(NodeInfo(node, who, "") for node, who in sorted(self.owners.items()))
 
+    def heads(self) -> tuple[bytes, ...]:
+        return ()
+
     def owner_of(self, node: NodeId) -> MemberId | None:
         return self.owners.get(node)
 

@@ -1,0 +1,52 @@
+"""The route that tells what was done in a group, and the advice that follows from it: which secrets to renew."""
+
+from __future__ import annotations
+
+from colla.client import types
+from colla.core.members.history import gone_with, history
+from colla.core.node import Core
+from colla.core.services.catalogue import may_change
+from colla.model.ids import NodeId
+from colla.node.api.routes import Call, Routes
+
+MOMENT_MS_MAX = 10**14
+"""Others may write any time; a calendar does not have all."""
+
+routes = Routes()
+
+
+@routes.get("audit")
+async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
+    """Who was let in by whom, roles, removals, commands beside replicas and keys given, oldest first."""
+    roster = call.core.membership.roster
+
+    def line(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditLine:
+        computer = roster.called.get(author) or call.core.node_name(author)
+        return types.AuditLine(min(max(at_ms, 0), MOMENT_MS_MAX) / 1000, kind, text, computer)
+
+    lines = [line(fact.record.stamp.wall_ms, fact.author, *told) for fact, *told in history(roster)]
+    lines += [
+        line(one.at_ms, one.author, one.event.kind, one.event.text) for one in call.core.happenings.traces()
+    ]
+    return tuple(sorted(lines, key=lambda one: one.at_s))
+
+
+def renewals(core: Core) -> tuple[str, ...]:
+    """A warning for each service of this member (of anybody, for an administrator) with secrets that left the group."""
+    roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
+    if me is None or not roster.former_nodes:
+        return ()
+    gifts = [trace.event for trace in core.happenings.traces() if trace.event.kind == "keys_given"]
+    warnings = []
+    for service in core.catalogue.services():
+        given = [gift.node for gift in gifts if gift.service == service.id]
+        gone = {secret.name: gone_with(roster, service, secret, given) for secret in service.secrets}
+        names = " ".join(name for name, nodes in gone.items() if nodes)
+        if names and may_change(core.membership, me, service.owner):
+            who = ", ".join(sorted({roster.called[node] for nodes in gone.values() for node in nodes}))
+            shown = core.shown_name(service)
+            warnings.append(
+                f"Secrets of {shown} may have left the group with {who}. Change them where they are checked,"
+                f" then: `colla secret set {shown} {names}`."
+            )
+    return tuple(warnings)
