@@ -166,7 +166,7 @@ def command_line() -> str:
 
 def command_section(name: str, command: Any) -> str:
     options = [each for each in command.params if each.opts[0].startswith("-")]
-    places = [each for each in command.params if each not in options]
+    places = [each for each in command.params if each not in options and not getattr(each, "hidden", False)]
     own = [each for each in options if each.rich_help_panel != SHARED_PANEL and each.name != "help"]
     usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(place_text(each) for each in places)])
     examples = [
