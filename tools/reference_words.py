@@ -100,6 +100,8 @@ NOTICES = {
     "agents_restarted": "The agents of this node began anew from the disk, after a fault or when the disk refused a write.",
     "copies_remade": "An object had too few copies; more are being made.",
     "database_corrupt": "The database was damaged; what could be read of it was kept, and the group sends what is missing.",
+    "disk_full": "This computer's disk is full: its node only reads until there is room.",
+    "disk_has_room": "There is room again: the node writes, masters and starts replicas again.",
     "gateway_moved": "Another program has the port of this computer's gateway, which took another one.",
     "inherited": "No administrator was left: this computer's member is one now.",
     "keys_given": "This computer gave keys of a service's secrets to one that was chosen to run it.",

@@ -7,6 +7,7 @@ import pytest
 
 from colla.core.contract.effects import LaunchReplica, Persist, StopReplica
 from colla.core.contract.events import MessageReceived
+from colla.core.services.locating import LocateService
 from colla.core.services.messages import Offer
 from colla.model.contribution import AgentKind
 from colla.sim.computer import Observer
@@ -115,8 +116,56 @@ def test_a_crash_in_the_launch_itself_leaves_no_stray(new_scenario):
     assert group.running(web) == 2
 
 
+def answer(group, computer, request, within_s=5.0):
+    asked = computer.ask(request)
+    group.until(lambda: asked.answered, within_s, "it is answered")
+    return asked.result
+
+
+@ONE_SEED
+def test_a_lone_computer_with_a_full_disk_serves_on(new_scenario):
+    scenario = new_scenario(1, replicas=1)
+    group, web, full = scenario.group, scenario.services["web"], scenario.group[0]
+    running = list(full.environment.replicas)
+    full.disk.fill()
+    answer(group, full, group.creation("mine", full))
+    group.run(300.0)
+    answer(group, full, LocateService(web))
+    assert [one.replica for one in full.core.user.locations(web)] == running
+    full.disk.free()
+    scenario.settle(30.0)
+    assert list(full.environment.replicas) == running
+
+
+@ONE_SEED
+def test_a_full_disk_is_no_copy_even_when_it_is_asked(new_scenario):
+    group = new_scenario(2, replicas=0).group
+    group[1].disk.fill()
+    assert answer(group, group[0], group.creation("first", group[0])).copies == 1
+    group.run(10.0)
+    assert answer(group, group[0], group.creation("unasked", group[0]), 1.0).copies == 1
+    group[0].core.writes._disk_full = lambda node: False
+    assert answer(group, group[0], group.creation("asked", group[0])).copies == 1
+    assert group[1].core.catalogue.by_name("asked") is not None
+
+
+@ONE_SEED
+@pytest.mark.parametrize(("slow", "slow_s", "copies"), [(0, 8.0, 2), (1, 8.0, 2), (1, 3600.0, 1)])
+def test_writes_wait_for_a_slow_disk_for_a_while_and_look_ups_do_not(new_scenario, slow, slow_s, copies):
+    scenario = new_scenario(2, replicas=2)
+    group, web = scenario.group, scenario.services["web"]
+    group[slow].disk.speed = DiskSpeed(slow_share=1.0, slow_s=slow_s)
+    written = group[0].ask(group.creation("more", group[0]))
+    group.run(5.0)
+    for computer in group.computers:
+        assert answer(group, computer, LocateService(web), 0.5).fresh
+        assert len(computer.core.user.locations(web)) == 2
+    group.until(lambda: written.answered, 30.0, "the write is answered")
+    assert written.result.copies == copies
+
+
 def test_a_full_disk_on_one_node(new_scenario):
-    """It restarts from what is durable until there is room; the others do not suffer, and nothing is lost."""
+    """It only reads until there is room; the others do not suffer, and nothing is lost."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     full = group.running_on(web)[0]
@@ -127,7 +176,11 @@ def test_a_full_disk_on_one_node(new_scenario):
         group.run(3.0)
     refused = full.ask(group.creation("mine", full))
     group.until(lambda: refused.answered, 45.0, "the owner of the full disk is told")
-    assert refused.refusal is not None
+    assert refused.refusal.code == "disk_full"
+    assert all(computer.core.presence.is_present(full.node) for computer in writers)
+    assert full.core.catalogue.fingerprint() == writers[0].core.catalogue.fingerprint()
+    answer(group, full, LocateService(web))
+    assert len({one.node for one in full.core.user.locations(web)} - {full.node}) >= 3
     assert group.running(web) >= 3
     full.disk.free()
     scenario.settle(90.0)

@@ -23,7 +23,7 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import Identity
 from colla.core.records.book import RecordBook
 from colla.core.records.sessions import Sessions
-from colla.core.records.spreading import Multicast, RecordsHeld, RecordsNews, Writes
+from colla.core.records.spreading import Multicast, RecordsAwaitDisk, RecordsHeld, RecordsNews, Writes
 from colla.core.records.topic import UNBOUNDED, Quota, Retention, log_name
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SecretKey
@@ -32,7 +32,7 @@ from colla.model.record import Key, Log, Payload, Record, Seen, SignedRecord, St
 TOPIC = "notes"
 GROUP = GroupId(digest(b"the group of the tests"))
 TOMBSTONE = "gone"
-MESSAGES = (*Sessions.MESSAGES, *Multicast.MESSAGES, RecordsNews, RecordsHeld)
+MESSAGES = (*Sessions.MESSAGES, *Multicast.MESSAGES, RecordsNews, RecordsHeld, RecordsAwaitDisk)
 FRAME_BYTES_MAX = 256 * 1024
 
 

@@ -39,7 +39,7 @@ from colla.client.client import Client
 from colla.client.home import LOG_NAME, groups
 from colla.client.types import ApiError, NodeReport
 from colla.model.contribution import GIVES_NOTHING, Contribution
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, full_disk
 
 START_TIMEOUT_S = 40.0
 JOIN_TIMEOUT_S = 30.0
@@ -411,7 +411,7 @@ def _start_error(errors: Path, code: int) -> CollaError:
     text = errors.read_text("utf-8", "replace").strip()
     if not text and shutil.disk_usage(errors.parent).free < ROOM_BYTES_MIN:
         # What it said went the way of all that is written there.
-        return CollaError("disk_full", f"The disk of {errors.parent} is full.", "Free some space.")
+        return full_disk(errors.parent)
     last = text.splitlines()[-1] if text else "it said nothing"
     try:
         said = msgspec.json.decode(last, type=ApiError)

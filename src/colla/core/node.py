@@ -7,6 +7,7 @@ How an effect ended is told to who asked for it, and to nobody else (`Outbox.ask
 
 Of peers that are not accepted only the handshake is heard; messages of this node to itself are heard within the same step.
 Requests that write wait until this node may: after a start it first meets somebody, since its disk may be an old one.
+A node that starts with `disk_full` only reads: it writes nothing, and so promises nothing to anybody.
 
 Invariant: one step is finished before the next begins, with all messages of this node to itself.
 """
@@ -76,7 +77,7 @@ from colla.core.services.secrets import Confidant, Keyring
 from colla.core.talk.happenings import Happenings, register_events
 from colla.core.talk.letters import Mailbox, register_messages
 from colla.model.contribution import AgentKind, Contribution
-from colla.model.errors import CollaError, InvariantViolation
+from colla.model.errors import CollaError, InvariantViolation, full_disk
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP
 from colla.model.service import Service
@@ -119,14 +120,18 @@ class Core:
         environments: tuple[str, ...] = (),
         version: str = "",
         remnants: Sequence[ObjectId] = (),
+        *,
+        disk_full: bool = False,
+        start_before: int = 0,
     ) -> None:
+        """`start_before`: the number of the agents that this process had until now, which the disk may not know."""
         self.identity = identity
         self.config = config
-        self.own = Own(contribution, environments)
+        self.own = Own(contribution, environments, disk_full)
         self.story = Story(config.story_entries_max)
         self._waiting: dict[int, Request] = {}
-        start_number = int.from_bytes(durable.cells.get(START_CELL, b"")) + 1
-        self.outbox = Outbox(start_number)
+        start_number = max(int.from_bytes(durable.cells.get(START_CELL, b"")), start_before) + 1
+        self.outbox = Outbox(start_number, disk_full=disk_full)
         self.outbox.persist(StoreCell(START_CELL, start_number.to_bytes(4)))
         self._know(rng, durable, version)
         self.setting = Setting(
@@ -161,7 +166,13 @@ class Core:
         carried = Codec((RecordsNews, *PRESENCE_MESSAGES), config.frame_bytes_max)
         self.multicast = Multicast(identity, config.records, rng, outbox, carried)
         self.writes = Writes(
-            identity, config.records, outbox, book, self.multicast, lambda: self.setting.others()
+            identity,
+            config.records,
+            outbox,
+            book,
+            self.multicast,
+            lambda: self.setting.others(),
+            lambda node: self.setting.disk_full(node),
         )
         self.administering = Administering(identity.node, self.membership, book.highest_of)
         self.admission = Admission(
@@ -172,7 +183,7 @@ class Core:
             self.administering,
             book,
             self.writes,
-            lambda: self.own.contribution.carries(AgentKind.GROUP),
+            lambda: self.own.contribution.carries(AgentKind.GROUP) and not self.own.disk_full,
             lambda: contacts(identity.node, self.membership, self.presence),
         )
         self.presence = Presence(
@@ -323,6 +334,8 @@ class Core:
             if not drained:
                 return effects
             for effect in drained:
+                if self.own.disk_full and isinstance(effect, Send) and type(effect.message) in SAID_BY:
+                    continue  # It announces neither of the agents that say this.
                 if isinstance(effect, Send) and effect.to == self.identity.node:
                     loops += 1
                     if loops > LOOPS_MAX:
@@ -384,6 +397,10 @@ class Core:
     # -- requests -------------------------------------------------------------------------------------------
 
     def _request(self, request_id: int, request: Request, now: Instant) -> None:
+        if self.own.disk_full and request.needs_disk():
+            full = full_disk()
+            self.outbox.put(Answer(request_id, Refusal(full.code, full.message, full.hint)))
+            return
         if isinstance(request, Change) and not self.book.writable(request.writes):
             self._wait(request_id, request, now)
             return

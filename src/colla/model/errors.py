@@ -39,3 +39,9 @@ class InvariantViolation(AssertionError):
 def install_hint(extra: str) -> str:
     """How to get an optional part. Never by our name, which on the index of packages is not ours."""
     return f"In the checkout that colla was installed from: pip install '.[{extra}]'"
+
+
+def full_disk(where: object = "") -> CollaError:
+    """What everybody is told whose wish needs room; `where` is a path on that disk."""
+    place = f" (that of {where})" if where else ""
+    return CollaError("disk_full", f"This computer's disk is full{place}.", "Free some space, then repeat.")

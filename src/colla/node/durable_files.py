@@ -14,9 +14,11 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, full_disk
 
 PROBE_BYTES = 256 * 1024
+"""What is written to see whether a disk takes anything: a quota does not show in what is free."""
+ROOM_BYTES = 4 * 1024 * 1024
 """What a database needs at least to go on for a while."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _UNREADABLE = (errno.EACCES, errno.EPERM)
@@ -87,13 +89,27 @@ def remove_tree(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def check_room(folder: Path) -> None:
-    """Whether a disk takes anything: raises `CollaError` (`disk_full`, `unreadable`, `disk_failed`) when it does not."""
+def has_room(folder: Path) -> bool:
+    """Whether a disk takes enough to go on. Raises `CollaError` (`unreadable`, `disk_failed`) when something else is wrong."""
     probe = folder / ".room"
     with disk_errors(folder):
         probe.unlink(missing_ok=True)
-        write_durably(probe, bytes(PROBE_BYTES))
-        probe.unlink()
+        if shutil.disk_usage(folder).free >= ROOM_BYTES:
+            with unless_full():
+                write_durably(probe, bytes(PROBE_BYTES))
+                probe.unlink()
+                return True
+    return False
+
+
+@contextlib.contextmanager
+def unless_full() -> Iterator[None]:
+    """For writes that a node can do without: on a full disk they are left out. Any other failure is raised."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _FULL:
+            raise
 
 
 @contextlib.contextmanager
@@ -103,8 +119,7 @@ def disk_errors(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in _FULL:
-            hint = "Free some space, or contribute less of this disk."
-            raise CollaError("disk_full", f"The disk of {path} is full.", hint) from error
+            raise full_disk(path) from error
         if error.errno in _UNREADABLE:
             raise CollaError(
                 "unreadable", f"{error.filename or path} cannot be used: {error.strerror}."

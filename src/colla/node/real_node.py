@@ -47,8 +47,9 @@ from colla.node.api import ROUTES
 from colla.node.api.routes import Api
 from colla.node.attached_programs import AttachedPrograms
 from colla.node.chores import Chores
-from colla.node.durable_files import check_room
+from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
+from colla.node.findings import DISK_FULL
 from colla.node.group_folder import Joining, add_founding
 from colla.node.last_seconds import LastSeconds
 from colla.node.links import LinkStream
@@ -78,6 +79,7 @@ OWN_OBJECTS_BYTES = 32 * 1024**3
 ADDRESS_CHECK_S = 5.0
 DISCOVERY_CHECK_S = 30.0
 CONTACT_S = 10.0
+ROOM_CHECK_S = 2.0
 RESEAL_EVERY_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
 LEAVE_WAIT_S = 30.0
@@ -185,7 +187,7 @@ class Node:
         for part in (self.files, *doors):
             stack.push_async_callback(part.close)
 
-    def _make_core(self) -> Core:
+    def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
         listed = self.objects.list_objects()
         durable = self.store.load()
         add_founding(self.folder, self.identity.group, durable)
@@ -199,6 +201,8 @@ class Node:
             self.replicas.kinds(),
             colla.__version__,
             [item.object for item in listed if not item.complete],
+            disk_full=disk_full,
+            start_before=start_before,
         )
 
     def _agents_failed(self, why: CollaError) -> None:
@@ -208,12 +212,14 @@ class Node:
     def _restart_core(self) -> Core:
         """Until now the views of the old agents stood: what runs here was found, though nothing could change.
 
-        Raises `CollaError` while the disk takes nothing: agents that fail at once would only take the views away.
+        On a full disk the new ones only read. Raises `CollaError` while it fails otherwise.
         """
-        check_room(self.folder)
+        disk_full = not has_room(self.folder)
         # The new agents know of no link that is open: whoever was linked greets them anew.
         self.links.close_all("the node starts again")
-        self.core = self._make_core()
+        self.core = self._make_core(disk_full=disk_full, start_before=self.core.outbox.start_number)
+        if disk_full:
+            self.notices.tell(Notice("disk_full", f"{DISK_FULL.text} {DISK_FULL.hint}"))
         self.replicas.tell_kinds()
         self.runner.post(self._whereabouts)
         return self.core
@@ -238,6 +244,7 @@ class Node:
             )
             spawn(self._meet_contacts())
             spawn(self._discover())
+            spawn(self._watch_room())
             await self.gateway.open_own(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(gives.gateway)
             await self.relaying.start(gives.relay)
@@ -339,6 +346,22 @@ class Node:
                 async with asyncio.timeout(ADDRESS_CHECK_S):
                     await self._whereabouts_changed.wait()
 
+    async def _watch_room(self) -> None:
+        """Agents that only read give way to others when the disk has room again."""
+        while True:
+            await asyncio.sleep(ROOM_CHECK_S)
+            reading = self.core
+            try:
+                room = reading.own.disk_full and await asyncio.to_thread(has_room, self.folder)
+            except CollaError as error:
+                log.warning("looking for room: %s", error)
+                continue
+            if room and self.core is reading and not self.runner.resting:
+                text = "This computer's disk has room again; its agents start anew."
+                self.notices.tell(Notice("disk_has_room", text))
+                self.asking.refuse_all(CollaError("not_ready", text, "Try again."))
+                self.runner.begin_again()
+
     async def _meet_contacts(self) -> None:
         """While no record says that this node belongs, the contacts of its ticket are all that it knows."""
         peers = self.settings.now.peers
@@ -425,7 +448,8 @@ async def run_node(folder: Path) -> int:
         loop.add_signal_handler(number, node.stop_wanted.set)
     wanted = asyncio.create_task(node.stop_wanted.wait())
     wanted.add_done_callback(lambda _: last_seconds.end_process_soon(folder))
-    (folder / PID_NAME).write_text(f"{os.getpid()}\n")
+    with unless_full():
+        (folder / PID_NAME).write_text(f"{os.getpid()}\n")
     try:
         await node.run()
     finally:

@@ -39,11 +39,11 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.core.records.book import claims_records
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, full_disk
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
 from colla.node.damaged_database import Log, readable_rows, restored
-from colla.node.durable_files import disk_errors, sync_folder
+from colla.node.durable_files import disk_errors, sync_folder, unless_full
 
 try:
     import fcntl
@@ -63,6 +63,8 @@ CORRUPT_KEPT_MAX = 3
 """Damaged databases kept for whoever wants to look into them; the oldest go first."""
 MENDED_SUFFIX = ".mended"
 """A database of what a damaged one still had, whole, and about to take its place."""
+FULL = "the disk is full"
+"""Why a persist failed."""
 _HASH_BYTES = 16
 _DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
@@ -334,8 +336,8 @@ def _lock(path: Path) -> IO[str]:
             if fcntl is not None:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             file.truncate(0)
-            file.write(str(os.getpid()))
-            file.flush()
+            with unless_full():
+                os.write(file.fileno(), str(os.getpid()).encode())
         except BlockingIOError:
             file.seek(0)
             holder = file.read(20)
@@ -457,13 +459,13 @@ def _is_damage(error: BaseException) -> bool:
 
 
 def _explain(error: BaseException) -> str:
-    return "the disk is full" if _code(error) == sqlite3.SQLITE_FULL else str(error) or type(error).__name__
+    return FULL if _code(error) == sqlite3.SQLITE_FULL else str(error) or type(error).__name__
 
 
 def _store_error(path: Path, error: sqlite3.Error) -> CollaError:
     match _code(error):
         case sqlite3.SQLITE_FULL:
-            return CollaError("disk_full", f"The disk of {path} is full.", "Free some space.")
+            return full_disk(path)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             return _already_running(path, "")
         case sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM | sqlite3.SQLITE_READONLY:

@@ -71,6 +71,7 @@ NOTICES_MAX = 256
 ENVIRONMENTS_ATTACH_S = 0.1
 """Environment programs need so long to be attached after a start."""
 JOIN_AGAIN_S = 5.0
+ROOM_CHECK_S = 2.0
 CONTACT_S = 10.0
 """As in the app: the pauses before a joiner whom nobody could let in asks again, and before contacts are tried again."""
 LOOK_S = 2.0
@@ -504,10 +505,23 @@ class Computer:
             (),
             VERSION,
             self.objects.remnants(),
+            disk_full=self.runs and self.disk.room_bytes is not None,
+            start_before=self.core.outbox.start_number if self.runs else 0,
         )
+        if core.own.disk_full:
+            self.world.after(ROOM_CHECK_S, self._watch_room, core)
         # What one node resolved, another one that holds the same need not resolve again.
         core.membership.rosters = self.world.rosters
         return core
+
+    def _watch_room(self, reading: Core) -> None:
+        """As the app does: agents that only read give way to others when the disk has room again."""
+        if self.process is None or self.core is not reading:
+            return
+        if self.up and self.disk.room_bytes is None:
+            self.process.restart("the disk has room again", pause=False)
+        else:
+            self.world.after(ROOM_CHECK_S, self._watch_room, reading)
 
     def persist(self, effect: Persist, done: Callable[[Outcome], None]) -> None:
         for observer in self._observers:

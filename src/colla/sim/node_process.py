@@ -3,7 +3,7 @@
 It does in virtual time what `node/runner.py` does in asyncio, and keeps the same invariants:
 
 * effects leave in the order in which the steps put them; those after a `Persist` wait until it is durable, except
-  timers and sends marked `unbarriered`;
+  timers and what is marked `unbarriered`;
 * a `PersistFailed` drops at once all that waited behind it, and the agents are restarted from the disk, after a pause
   that grows while the disk goes on refusing;
 * timers follow the boot clock; a process that stood still for longer than `RESUMED_AFTER_S` is told `Resumed` first.
@@ -231,7 +231,7 @@ class Process:
         self._turning, before = True, self._turning
         for leaving in self._barrier.released():
             if isinstance(leaving, PersistFailed):
-                self._restart(leaving.why)
+                self.restart(leaving.why)
                 break
             if isinstance(leaving, Persisted):
                 self._inbox.append(leaving)
@@ -242,16 +242,18 @@ class Process:
         self._turning = before
         self._turn()
 
-    def _restart(self, why: str) -> None:
-        """The disk refused: forget what waited, start again from what is durable."""
+    def restart(self, why: str, *, pause: bool = True) -> None:
+        """The disk refused, or has room again: forget what waited, start again from what is durable."""
         self._generation += 1
         self._barrier.clear()
         self._inbox.clear()
         self._overdue.clear()
         now_s = self._clock.boot_s()
         calm = now_s - self._failed_s > RESTART_CALM_S
-        self._pause_s = RESTART_PAUSE_FIRST_S if calm else min(2 * self._pause_s, RESTART_PAUSE_MAX_S)
-        self._failed_s, self._resting = now_s, True
+        if pause:
+            self._pause_s = RESTART_PAUSE_FIRST_S if calm else min(2 * self._pause_s, RESTART_PAUSE_MAX_S)
+            self._failed_s = now_s
+        self._resting = True
         self.core = self._surroundings.make_core()
         self._surroundings.restarted(why)
-        self._world.after(self._pause_s, self._begin, self._generation)
+        self._world.after(self._pause_s if pause else 0.0, self._begin, self._generation)

@@ -64,6 +64,9 @@ class RecordConfig(msgspec.Struct, frozen=True):
     """A write is answered when so many nodes hold it; `copies_asked` others are asked."""
     copies_asked: int = 3
     copies_timeout_s: float = 2.0
+    """From when it is on the author's disk, or somebody said last that it waits for a disk there."""
+    slow_disk_s: float = 30.0
+    """So long after it was asked for, a write waits for no other node's disk any more."""
     writes_pending_max: int = 1024
     session_messages_max: int = 20_000
     """A session of a million records needs about 8,000 questions; no peer can keep one going for ever."""
@@ -381,6 +384,8 @@ class AccessConfig(msgspec.Struct, frozen=True):
     """A master tells a user agent of changes for so long after it asked."""
     refresh_interval_s: float = 3.0
     locate_timeout_s: float = 1.0
+    full_disks_asked_max: int = 8
+    """Where no master knows a replica, so many computers with full disks are asked whether one runs on there."""
     subscribers_max: int = 1024
     interest_s: float = 120.0
     """Locations are kept fresh for so long after somebody wanted them."""

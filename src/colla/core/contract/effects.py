@@ -24,7 +24,7 @@ class Effect(msgspec.Struct, frozen=True, tag=True):
 class Send(Effect, frozen=True):
     """Send a message to a node, perhaps this one, which hears it within the same step. It may be lost.
 
-    It leaves only after earlier `Persist` effects are durable, unless `unbarriered` (presence, heartbeats).
+    It leaves only after earlier `Persist` effects are durable, unless `unbarriered` (what rests on no write: presence, look-ups).
     A `datagram` may overtake and be overtaken. The node itself puts the `proof` on it, last.
     """
 
@@ -158,10 +158,11 @@ class KeepLinks(Effect, frozen=True):
 
 
 class Answer(Effect, frozen=True):
-    """The outcome of a request from the API: a result, or a `Refusal`."""
+    """The outcome of a request from the API: a result, or a `Refusal`. `unbarriered` as in `Send`."""
 
     id: int
     result: Any
+    unbarriered: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, tag=True):

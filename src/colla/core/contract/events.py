@@ -21,11 +21,18 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     or with an `effects.Refusal`.
     """
 
+    def needs_disk(self) -> bool:
+        """Whether its answer says that something was written down."""
+        return False
+
 
 class Change(Request, frozen=True):
     """A request that writes records, of the topic `writes`: it waits until this node may."""
 
     writes: ClassVar[str] = TOPIC_CATALOGUE
+
+    def needs_disk(self) -> bool:
+        return True
 
 
 class MessageReceived(Event, frozen=True):

@@ -1,7 +1,7 @@
 """Effects on their way out: where rooms put them, what holds them back, and how a wake-up is moved.
 
 Invariant: effects leave in the order in which they were put; behind a `Persist` everything waits until it is durable, but
-for sends marked `unbarriered`, and timers.
+for sends and answers marked `unbarriered`, and timers.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 
 from colla.core.contract.codec import Message, Timer
-from colla.core.contract.effects import Effect, Notice, Notify, Persist, Send, WakeAt, Write
+from colla.core.contract.effects import Answer, Effect, Notice, Notify, Persist, Send, WakeAt, Write
 from colla.core.contract.events import FetchProgressed, Outcome, Persisted, PersistFailed
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId, ServiceId
@@ -27,8 +27,13 @@ Then = Callable[[Outcome, Instant], None]
 class Outbox:
     """Collects the effects of one step. One per node, which `step` drains."""
 
-    def __init__(self, start_number: int) -> None:
+    def __init__(self, start_number: int, *, disk_full: bool = False) -> None:
         self.start_number = start_number
+        self.disk_full = disk_full
+        """Nothing is written in this start: what the node learns stays in memory, and it must promise nothing."""
+        self.persists_asked = 0
+        self.persists_done = 0
+        """They end in the order in which they were asked for."""
         self._counter = 0
         self._effects: list[Effect] = []
         self._askers: dict[int, Then] = {}
@@ -45,6 +50,7 @@ class Outbox:
         """Whom to tell how it ended; None for nobody. Every effect ends once, and is forgotten then."""
         if isinstance(outcome, FetchProgressed):
             return self._askers.get(outcome.id)
+        self.persists_done += isinstance(outcome, Persisted)
         return self._askers.pop(outcome.id, None)
 
     def put(self, effect: Effect) -> None:
@@ -59,7 +65,10 @@ class Outbox:
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
 
     def persist(self, *writes: Write, then: Then | None = None) -> int:
-        """Ask for the writes to be made durable; `then` is told when they are. Returns the id."""
+        """Ask for the writes to be made durable; `then` is told when they are (never, with `disk_full`). Returns the id."""
+        if self.disk_full:
+            return self.new_id()
+        self.persists_asked += 1
         request = self.new_id(then)
         self._effects.append(Persist(request, writes))
         return request
@@ -96,7 +105,7 @@ class Barrier:
         """Whether the effect has to wait. A `Persist` always does: for its own outcome."""
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
-        elif not self._waiting or (isinstance(effect, Send) and effect.unbarriered):
+        elif not self._waiting or (isinstance(effect, (Send, Answer)) and effect.unbarriered):
             return False
         self._waiting.append(effect)
         return True

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from colla.core.contract.bounds import Config
 from colla.core.contract.effects import Durable
 from colla.core.contract.outbox import Outbox
@@ -22,7 +24,10 @@ from colla.model.rendezvous import nearest_spread
 class Own:
     """What this node gives now, and which environments are attached. Written by the node only."""
 
-    def __init__(self, contribution: Contribution, environments: tuple[str, ...]) -> None:
+    def __init__(
+        self, contribution: Contribution, environments: tuple[str, ...], disk_full: bool = False
+    ) -> None:
+        self.disk_full = disk_full
         self.given = contribution
         """What the owner decided, whatever the group lets such a member's computers carry."""
         self.role: Role | None = None
@@ -36,6 +41,15 @@ class Own:
     def contribution(self) -> Contribution:
         """What the owner decided, as far as his role goes."""
         return self.given if self.role is None else self.role.lets_give(self.given)
+
+    @property
+    def announced(self) -> Contribution:
+        """What the group may count on: with a full disk, no agent that has to write down ballots."""
+        gives = self.contribution
+        if not self.disk_full:
+            return gives
+        writing = (AgentKind.DISPATCHER, AgentKind.EXECUTOR)
+        return replace(gives, agents=tuple(agent for agent in gives.agents if agent not in writing))
 
     @property
     def environments(self) -> tuple[str, ...]:
@@ -121,12 +135,22 @@ class Setting:
             return nodes
         return tuple(node for node in nodes if known.entrusted_to(node, self.membership.owner_of(node)))
 
-    def may_run(self, node: NodeId, service: ServiceId | None = None) -> bool:
-        """Whether the node is here, and may run replicas (of that service): else what ran there is as good as gone."""
+    def may_run(self, node: NodeId, service: ServiceId | None = None, *, stranded: bool = False) -> bool:
+        """Whether the node is here, and may run replicas (of that service): else what ran there is as good as gone.
+
+        Nodes whose disks are full do not count; with `stranded`, only they do.
+        """
+        if self.disk_full(node) != stranded:
+            return False
         role = self.membership.role_of(node)
         lets_run = role is None or role.lets_carry(AgentKind.EXECUTOR)
         entrusted = service is None or self.entrusted(service, node)
         return lets_run and entrusted and self.presence.is_present(node)
+
+    def disk_full(self, node: NodeId) -> bool:
+        """Whether the node says that its disk is."""
+        entry = self.presence.entry(node)
+        return entry is not None and entry.announcement.disk_full
 
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
         """The present repository agents, nearest to the object first, distinct members first."""

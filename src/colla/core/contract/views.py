@@ -94,7 +94,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
 
     `start` is the node's start number (persisted, grows by one at each start), `revision` counts changes within
     it: (start, revision) orders announcements of one node. `addresses` are where it can be reached;
-    `reachable` tells that anybody gets through there unasked, so that no router stands in the way.
+    `reachable` tells that anybody gets through there unasked, so that no router stands in the way. `disk_full`: it writes
+    nothing in this start.
     """
 
     node: NodeId
@@ -105,6 +106,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     addresses: tuple[str, ...]
     version: str = ""
     reachable: bool = False
+    disk_full: bool = False
 
 
 class PresencePhase(enum.StrEnum):

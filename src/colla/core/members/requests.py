@@ -65,6 +65,9 @@ class JoinGroup(Request, frozen=True):
     member_name: str
     node_name: str
 
+    def needs_disk(self) -> bool:
+        return True
+
 
 class GroupJoined(msgspec.Struct, frozen=True):
     """This node belongs to the group now."""

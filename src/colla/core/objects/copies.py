@@ -462,7 +462,9 @@ class CopyCounting:
         step = self._config.objects_per_query_max
         for node, objects in questions.items():
             for first in range(0, len(objects), step):
-                self._outbox.send(node, CopyQuery(tuple(objects[first : first + step]), nonce))
+                self._outbox.send(
+                    node, CopyQuery(tuple(objects[first : first + step]), nonce), unbarriered=True
+                )
                 count.missing[node] = count.missing.get(node, 0) + 1
 
     def _conclude(self, nonce: int, now: Instant) -> None:
@@ -541,7 +543,9 @@ class CopyKeeping:
         self._telling = False
         for wanted in (*self._fetching.values(), *self._queue.values()):
             for peer, nonce in wanted.askers:
-                self._outbox.send(peer, CopyProgress(wanted.object, nonce, wanted.done_bytes))
+                self._outbox.send(
+                    peer, CopyProgress(wanted.object, nonce, wanted.done_bytes), unbarriered=True
+                )
         if self._fetching or self._queue:
             self._tell_later(now)
 

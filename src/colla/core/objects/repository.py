@@ -103,7 +103,7 @@ class RepositoryAgent:
         for object_id in asked:
             self._upkeep.touch(object_id, now)
         held = tuple(one for one in asked if self._holdings.holds(one))
-        self._setting.outbox.send(peer, CopiesHeld(held, query.nonce))
+        self._setting.outbox.send(peer, CopiesHeld(held, query.nonce), unbarriered=True)
 
     @hears(CopyCheckDue)
     def check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:

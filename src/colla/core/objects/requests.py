@@ -196,4 +196,4 @@ class ObjectRequests:
         self._answer(request_id, ObjectPlaced(len(holders), placed.wanted, placed.reasons, holders))
 
     def _answer(self, request_id: int, result: Any) -> None:
-        self._setting.outbox.put(Answer(request_id, result))
+        self._setting.outbox.put(Answer(request_id, result, unbarriered=True))

@@ -346,11 +346,12 @@ class Presence:
             self._identity.node,
             self._at[0],
             self._at[1],
-            self._own.contribution,
+            self._own.announced,
             self._own.environments,
             self._addresses,
             self._version,
             self._reachable,
+            self._own.disk_full,
         )
         signed = sign_announcement(self._identity, announcement)
         self._table.announce(announcement, signed, now.boot_s)
@@ -389,6 +390,8 @@ class Presence:
             self.rejected += 1
             return
         appeared = row is None or not row.here or announcement.start > row.version[0]
+        # A start that could not be written down has the number of the next one.
+        appeared |= row is not None and row.entry.announcement.disk_full != announcement.disk_full
         row = self._table.announce(announcement, signed, now.boot_s)
         self._links.announced(node, announcement.addresses)
         self._pairs.vouch(node, now.boot_s)

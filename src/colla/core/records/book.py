@@ -174,7 +174,7 @@ class RecordBook:
 
     def writable(self, topic: str) -> bool:
         """Whether this node may write: after a start it first meets somebody, lest it fork its own log."""
-        return topic in self._writable
+        return topic in self._writable and not self._outbox.disk_full
 
     # Reading: views.RecordsView.
 
@@ -493,7 +493,7 @@ class RecordBook:
         With the stamp and the `seen` that it had, so that it stays concurrent to the other branch.
         """
         own = self._own.current(topic)
-        if own is None or topic in self._worn:
+        if own is None or topic in self._worn or self._outbox.disk_full:
             return
         if self._topic(topic).has_all_logs(self.identity.node):
             # Numbers of this log were given out twice, and there is no other: it is not written to any more.

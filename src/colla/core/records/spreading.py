@@ -111,6 +111,22 @@ class RecordsHeld(Message, frozen=True, tag="rh"):
     numbers: tuple[int, ...]
 
 
+class RecordsAwaitDisk(Message, frozen=True, tag="rh.."):
+    """I have these records of your log, and my disk is slow: `RecordsHeld` will follow."""
+
+    log: LogId
+    numbers: tuple[int, ...]
+
+
+class DiskAwaited(Timer, frozen=True):
+    """Say so to the author, unless so many persists are done by now, or it waits no more (boot clock)."""
+
+    author: NodeId
+    message: RecordsAwaitDisk
+    persists: int
+    until_s: float
+
+
 class WriteOverdue(Timer, frozen=True):
     """The asked nodes had time enough: conclude with the copies there are. Stale when concluded."""
 
@@ -122,12 +138,16 @@ Then = Callable[[int], None]
 
 
 class _Pending(msgspec.Struct):
-    """A write that is on its way. `acks`: which of its numbers each other node holds."""
+    """A write that is on its way. `acks`: which of its numbers each other node holds. `awaited`: somebody said lately that it
+    waits for a disk, which is heeded until `until_s` (boot clock).
+    """
 
     then: Then | None
     log: LogId
     numbers: tuple[int, ...]
     asked: tuple[NodeId, ...]
+    until_s: float
+    awaited: bool = False
     durable_here: bool = False
     overdue: bool = False
     acks: dict[NodeId, dict[int, None]] = {}
@@ -143,7 +163,8 @@ class Writes:
 
     A write is answered when it is durable on min(2, present nodes), and the answer says on how many. The author multicasts its
     new records; a few recipients are asked to say when they hold them. They answer at once: their `RecordsHeld` leaves only
-    after the records are on their disk, since every `Send` waits for the `Persist` effects before it.
+    after the records are on their disk, since every `Send` waits for the `Persist` effects before it. Meanwhile they say that
+    they wait for it, and are waited for. Nodes whose disks are full hold nothing, and are not asked.
 
     Invariants: every submitted request is concluded exactly once (unless the node ends before); a copy counts only when it is
     durable, this node's own included; nothing is written before the book may be written to.
@@ -157,8 +178,10 @@ class Writes:
         book: RecordBook,
         multicast: Multicast,
         others: Callable[[], Sequence[NodeId]],
+        disk_full: Callable[[NodeId], bool] = lambda node: False,
     ) -> None:
         """`others` gives the other nodes that are here."""
+        self._disk_full = disk_full
         self._node = identity.node
         self._config = config
         self._outbox = outbox
@@ -183,14 +206,15 @@ class Writes:
             return
         records, persist_id = self._book.write(topic, items, now, self._stored)
         others = self._others()
-        asked = nearest(records[0].digest, others)[: self._config.copies_asked]
+        with_room = [node for node in others if not self._disk_full(node)]
+        asked = nearest(records[0].digest, with_room)[: self._config.copies_asked]
         rest = [node for node in others if node not in asked]
         for batch in self._batches(records):
             self._multicast.spread(RecordsNews(batch, True), asked)
             self._multicast.spread(RecordsNews(batch, False), rest)
         numbers = tuple(record.number for record in records)
-        self._pending[persist_id] = _Pending(then, records[0].log.id, numbers, tuple(asked))
-        self._outbox.wake_in(self._config.copies_timeout_s, WriteOverdue(persist_id), now)
+        until_s = now.boot_s + self._config.slow_disk_s
+        self._pending[persist_id] = _Pending(then, records[0].log.id, numbers, tuple(asked), until_s)
 
     def answer(
         self,
@@ -211,8 +235,23 @@ class Writes:
             self._outbox.notify("peer_misbehaved", text, node=peer)
             return
         self._book.receive(news.records)
-        if news.ack_wanted:
-            self._acknowledge(news.records)
+        if news.ack_wanted and not self._outbox.disk_full:
+            self._acknowledge(news.records, now)
+
+    @hears(DiskAwaited)
+    def disk_awaited(self, timer: DiskAwaited, late_s: float, now: Instant) -> None:
+        """An acknowledgement may still wait for this node's disk."""
+        if self._outbox.persists_done < timer.persists and now.boot_s < timer.until_s:
+            self._outbox.send(timer.author, timer.message, unbarriered=True)
+            self._outbox.wake_in(self._config.copies_timeout_s / 4, timer, now)
+
+    @hears(RecordsAwaitDisk)
+    def awaits_disk(self, peer: NodeId, message: RecordsAwaitDisk, now: Instant) -> None:
+        """A node that was asked is about it."""
+        numbers = message.numbers[: self._config.multicast_batch_records_max]
+        for pending in self._pending.values():
+            if pending.log == message.log and peer in pending.asked:
+                pending.awaited |= any(one in pending.numbers for one in numbers)
 
     @hears(RecordsHeld)
     def held(self, peer: NodeId, held: RecordsHeld, now: Instant) -> None:
@@ -227,8 +266,12 @@ class Writes:
 
     @hears(WriteOverdue)
     def overdue(self, timer: WriteOverdue, late_s: float, now: Instant) -> None:
-        """The nodes asked had time enough: conclude with the copies there are, once there is one here."""
-        if (pending := self._pending.get(timer.persist_id)) is not None:
+        """The nodes asked had time enough: conclude with the copies there are, unless one is on its way to a disk."""
+        pending = self._pending.get(timer.persist_id)
+        if pending is not None and pending.awaited and now.boot_s < pending.until_s:
+            pending.awaited = False
+            self._outbox.wake_in(self._config.copies_timeout_s, timer, now)
+        elif pending is not None:
             pending.overdue = True
             self._settle(timer.persist_id, pending)
 
@@ -249,7 +292,7 @@ class Writes:
             size += record.size
         return [tuple(batch) for batch in batches]
 
-    def _acknowledge(self, signed: Sequence[SignedRecord]) -> None:
+    def _acknowledge(self, signed: Sequence[SignedRecord], now: Instant) -> None:
         """Tell the authors which of the records are held now."""
         held: dict[tuple[NodeId, LogId], list[int]] = {}
         for one in signed:
@@ -258,9 +301,15 @@ class Writes:
                 held.setdefault((record.log.node, record.log.id), []).append(record.number)
         for (author, log), numbers in held.items():
             self._outbox.send(author, RecordsHeld(log, tuple(numbers)))
+            until_s = now.boot_s + self._config.slow_disk_s
+            slow = DiskAwaited(
+                author, RecordsAwaitDisk(log, tuple(numbers)), self._outbox.persists_asked, until_s
+            )
+            self._outbox.wake_in(self._config.copies_timeout_s / 4, slow, now)
 
     def _stored(self, outcome: Outcome, now: Instant) -> None:
-        """The records are on this node's disk."""
+        """The records are on this node's disk: only now do the others hear of them."""
+        self._outbox.wake_in(self._config.copies_timeout_s, WriteOverdue(outcome.id), now)
         pending = self._pending[outcome.id]
         pending.durable_here = True
         self._settle(outcome.id, pending)

@@ -150,7 +150,7 @@ class Dispatcher:
 
     def start(self, now: Instant) -> None:
         """The node starts."""
-        self._carried = self._setting.own.contribution.carries(AgentKind.DISPATCHER)
+        self._carried = self._setting.own.announced.carries(AgentKind.DISPATCHER)
         if self._carried:
             self._begin(now)
 
@@ -163,7 +163,7 @@ class Dispatcher:
     @hears(ContributionChanged)
     def contribution_changed(self, now: Instant) -> None:
         """The owner gives a dispatcher now, or none any more."""
-        carries = self._setting.own.contribution.carries(AgentKind.DISPATCHER)
+        carries = self._setting.own.announced.carries(AgentKind.DISPATCHER)
         if carries == self._carried:
             return
         self._carried = carries

@@ -45,6 +45,8 @@ from colla.core.services.messages import (
     ReportEntry,
     StopAnswer,
     StopOrder,
+    StrandedAnswer,
+    StrandedQuery,
     Supervision,
     SupervisionEntry,
     digest_of,
@@ -644,7 +646,9 @@ class Executor:
     def from_dispatcher(
         self, peer: NodeId, message: InventoryQuery | Offer | StopOrder | Supervision, now: Instant
     ) -> None:
-        """A master orders something, or a dispatcher asks."""
+        """A master orders something, or a dispatcher asks. Who cannot write down a ballot obeys none."""
+        if self._setting.own.disk_full:
+            return
         match message:
             case InventoryQuery():
                 self._obeying.inventory(peer, message, now)
@@ -655,6 +659,13 @@ class Executor:
             case _:
                 assert_never(message)
         self._flush(now)
+
+    @hears(StrandedQuery)
+    def stranded(self, peer: NodeId, query: StrandedQuery, now: Instant) -> None:
+        """A user agent looks for what runs on without a master."""
+        own = self._running.table.of(query.service)
+        replica = own.id if own is not None and own.stage is Stage.READY else None
+        self._setting.outbox.send(peer, StrandedAnswer(query.service, replica), unbarriered=True)
 
     @hears(Preseed)
     def preseed(self, peer: NodeId, message: Preseed, now: Instant) -> None:

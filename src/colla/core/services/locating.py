@@ -1,7 +1,7 @@
 """Where the replicas of a service are, and why: what a user agent asks, and what a dispatcher answers.
 
 The master answers with authority and tells its subscribers every change; a secondary gives what its master told it, any other
-dispatcher names the master that it knows.
+dispatcher names the master that it knows. Nothing of this waits for a disk.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from colla.core.services.messages import (
     Locate,
     Located,
     LocationFailed,
+    StrandedAnswer,
+    StrandedQuery,
     WhyLine,
 )
 from colla.core.services.supervision import Supervisor
@@ -55,13 +57,13 @@ class Answering:
         """A user agent asks where a service is."""
         mastery = self._masteries.of(message.service)
         if mastery is None or mastery.phase is not Phase.ACTING:
-            self._setting.outbox.send(peer, self._second_hand(message.service, now))
+            self._setting.outbox.send(peer, self._second_hand(message.service, now), unbarriered=True)
             return
         if message.subscribe:
             self._subscribe(message.service, peer, now)
         locations = self._supervisor.locations(mastery, now)
         located = Located(message.service, self._setting.me, locations, True)
-        self._setting.outbox.send(peer, located)
+        self._setting.outbox.send(peer, located, unbarriered=True)
 
     def location_failed(self, message: LocationFailed, now: Instant) -> None:
         """A user agent could not reach a replica: have its executor report."""
@@ -82,7 +84,7 @@ class Answering:
             located = Located(service, self._setting.me, locations, True)
             for (wanted, node), until_s in list(self._subscribers.items()):
                 if wanted == service and until_s >= now.boot_s:
-                    self._setting.outbox.send(node, located)
+                    self._setting.outbox.send(node, located, unbarriered=True)
 
     def expire(self, now: Instant) -> None:
         """Forget subscriptions that were not renewed, or are for services that are not mastered any more."""
@@ -107,7 +109,7 @@ class Answering:
                 tuple(self._lines(mastery, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastery.history),
             )
-        self._setting.outbox.send(peer, answer)
+        self._setting.outbox.send(peer, answer, unbarriered=True)
 
     def _second_hand(self, service: ServiceId, now: Instant) -> Located:
         mastery = self._masteries.of(service)
@@ -201,6 +203,8 @@ class KnownLocations(msgspec.Struct):
     locations: tuple[Location, ...] = ()
     answered_s: float = -inf
     doubted_s: float = -inf
+    stranded: dict[NodeId, ReplicaId | None] = {}
+    """The computers with full disks that were asked, and the replica that each says it runs on."""
 
 
 class Asking(msgspec.Struct):
@@ -236,6 +240,13 @@ class UserAgent:
         known = self._known.get(service)
         if known is None:
             return ()
+        return self._mastered(service, known) or tuple(
+            Location(service, replica, node)
+            for node, replica in known.stranded.items()
+            if replica is not None and self._setting.may_run(node, service, stranded=True)
+        )
+
+    def _mastered(self, service: ServiceId, known: KnownLocations) -> tuple[Location, ...]:
         return tuple(item for item in known.locations if self._setting.may_run(item.node, service))
 
     def master_of(self, service: ServiceId) -> NodeId:
@@ -313,6 +324,7 @@ class UserAgent:
             existing = self._setting.catalogue.service(service)
             if service in self._known and (existing is None or not existing.active):
                 self._known[service].locations = ()
+                self._known[service].stranded = {}
 
     # Requests.
 
@@ -351,6 +363,7 @@ class UserAgent:
     def _refresh(self, service: ServiceId, now: Instant, *, doubted: bool = False) -> None:
         known = self._known[service]
         known.epoch += 1
+        self._ask_stranded(service)
         fresh = now.boot_s - known.answered_s < 2 * self._config.refresh_interval_s
         asked = self._dispatchers(service, known.master)
         for node in asked[: 1 if fresh and known.master and not doubted else 3]:
@@ -367,7 +380,25 @@ class UserAgent:
             since_s = now.boot_s - self._config.location_ttl_s
             known.asked = {one: at_s for one, at_s in known.asked.items() if at_s >= since_s}
             known.asked[node] = now.boot_s
-        self._setting.outbox.send(node, Locate(service, True))
+        self._setting.outbox.send(node, Locate(service, True), unbarriered=True)
+
+    def _ask_stranded(self, service: ServiceId) -> None:
+        """No master counts on a computer whose disk is full. What runs on there is better than nothing."""
+        known, setting = self._known.get(service), self._setting
+        if known is None or self._mastered(service, known):
+            return
+        full = [node for node in setting.presence.present() if setting.may_run(node, service, stranded=True)]
+        known.stranded = {
+            node: known.stranded.get(node) for node in full[: self._config.full_disks_asked_max]
+        }
+        for node in known.stranded:
+            setting.outbox.send(node, StrandedQuery(service), unbarriered=True)
+
+    @hears(StrandedAnswer)
+    def stranded(self, peer: NodeId, answer: StrandedAnswer, now: Instant) -> None:
+        known = self._known.get(answer.service)
+        if known is not None and peer in known.stranded:
+            known.stranded[peer] = answer.replica
 
     @hears(Located)
     def located(self, peer: NodeId, answer: Located, now: Instant) -> None:
@@ -401,6 +432,7 @@ class UserAgent:
 
     def _ask(self, request_id: int, asking: Asking, now: Instant) -> None:
         self._asking[request_id] = asking
+        self._ask_stranded(asking.service)
         known = self._known.get(asking.service)
         master = known.master if known is not None else NOBODY
         for node in self._dispatchers(asking.service, master):
@@ -409,7 +441,7 @@ class UserAgent:
 
     def _ask_node(self, request_id: int, asking: Asking, node: NodeId, now: Instant) -> None:
         if asking.explain:
-            self._setting.outbox.send(node, AskWhy(asking.service, request_id))
+            self._setting.outbox.send(node, AskWhy(asking.service, request_id), unbarriered=True)
         else:
             self._locate(asking.service, node, now)
 
@@ -447,4 +479,4 @@ class UserAgent:
             self._answer(timer.request, ServiceLocated(asking.service, fresh=False))
 
     def _answer(self, request_id: int, result: Any) -> None:
-        self._setting.outbox.put(Answer(request_id, result))
+        self._setting.outbox.put(Answer(request_id, result, unbarriered=True))

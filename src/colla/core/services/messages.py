@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from colla.core.contract.codec import Message
 from colla.model.contribution import AgentKind
-from colla.model.ids import NodeId, ReplicaId, ServiceId, digest
+from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.location import Ballot, Location, Replica
 from colla.model.service import SECRETS_MAX
 
@@ -297,6 +297,19 @@ def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
 
 
 # User agents ask dispatchers where the replicas of a service are, and why things are as they are.
+
+
+class StrandedQuery(Message, frozen=True, tag="stranded?"):
+    """Your disk is full, so that you obey no master: does a replica of this service serve on there?"""
+
+    service: ServiceId
+
+
+class StrandedAnswer(Message, frozen=True, tag="stranded!"):
+    """This one does, or none."""
+
+    service: ServiceId
+    replica: Annotated[ReplicaId, Meta(max_length=RANDOM_ID_BYTES)] | None
 
 
 class Locate(Message, frozen=True, tag="loc?"):

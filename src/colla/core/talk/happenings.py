@@ -143,6 +143,9 @@ class FindEvents(Request, frozen=True):
     limit: int = 256
     wait_s: float = 0.0
 
+    def needs_disk(self) -> bool:
+        return bool(self.subscriber)
+
 
 class FoundEvent(msgspec.Struct, frozen=True):
     """One event. `data` is JSON text for an application's, empty for the group's; `kind` and `text` the other way."""
@@ -175,11 +178,17 @@ class TakeEvents(Request, frozen=True):
     subscriber: str
     place: int
 
+    def needs_disk(self) -> bool:
+        return True
+
 
 class ForgetSubscriber(Request, frozen=True):
     """Drop a subscriber's cursor. Answer: `Subscriber`, as it was."""
 
     subscriber: str
+
+    def needs_disk(self) -> bool:
+        return True
 
 
 class Subscriber(msgspec.Struct, frozen=True):

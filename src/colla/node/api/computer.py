@@ -15,6 +15,7 @@ from colla.core.presence.messages import Reconnect
 from colla.environments.protocol import THREATS
 from colla.model.text import clean
 from colla.node.api.routes import Call, NodeParts, Routes
+from colla.node.findings import findings
 from colla.node.links.addresses import is_public, with_port
 
 RELAY_COMMAND = "`colla contribute --relay http://ITS-ADDRESS:3340`"
@@ -177,7 +178,7 @@ def _environment(node: NodeParts, kind: str, command: tuple[str, ...]) -> types.
 def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
     """Health and connections as this node sees them."""
     core = node.core
-    lines = _connections(node) + _reachability(node)
+    lines = _connections(node) + _reachability(node) + findings(core)
     for kind in core.contribution.environments:
         if kind in node.replicas.kinds():
             lines.append(types.DoctorLine("ok", f"environment {kind}", "It is attached and works."))
@@ -187,7 +188,7 @@ def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
                     "problem", f"environment {kind}", "It does not start.", "`colla log` tells why."
                 )
             )
-    if (trouble := node.runner.trouble) is not None:
+    if (trouble := node.runner.trouble) is not None and not core.own.disk_full:
         lines.append(types.DoctorLine("problem", "agents", trouble.message, trouble.hint))
     drops = node.links.counters().drops
     if drops:

@@ -33,6 +33,7 @@ from colla.node.api.audit import renewals
 from colla.node.api.computer import node_report
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
 from colla.node.api.services import service_reports
+from colla.node.findings import findings
 from colla.node.runner import wall_s
 
 TICKET_ID_HEX = 16
@@ -64,7 +65,8 @@ async def _status(call: Call[None]) -> types.StatusReport:
             " a backup, or join again with a ticket (`colla invite --my-computer` on another computer of yours)."
         )
     warnings += node.notices.alarms()
-    if node.runner.trouble is not None:
+    warnings += [f"{line.text} {line.hint}" for line in findings(core)]
+    if node.runner.trouble is not None and not core.own.disk_full:
         warnings.append(str(node.runner.trouble))
     for existing in core.catalogue.services():
         former = core.membership.former_member(existing.owner)

@@ -73,7 +73,7 @@ STATUS_OF_CODE: Final[Mapping[str, int]] = {
 """The HTTP status of an error's code; every other code is a 400."""
 ALWAYS: Final = ("bad_request", "not_allowed", "internal")
 """Errors that every route can answer with: a request that is none, a wrong token, a fault of colla's."""
-WRITE_ERRORS: Final = ("quota_reached", "not_ready", "busy", "timeout")
+WRITE_ERRORS: Final = ("quota_reached", "not_ready", "busy", "timeout", "disk_full")
 """Errors of every route that writes a record: what the group remembers has a bound per computer, and waits for its first meeting."""
 QUERY_METHODS: Final = ("GET", "DELETE")
 DESCRIPTION_PATH: Final = "openapi.json"
@@ -242,7 +242,15 @@ class Api:
         application.router.add_get(f"{base}/{DESCRIPTION_PATH}", self._describe)
         self._serving = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
         await self._serving.setup()
-        replace_file(self._folder / types.TOKEN_NAME, self._token.encode())
+        token = self._folder / types.TOKEN_NAME
+        try:
+            replace_file(token, self._token.encode())
+        except CollaError as error:
+            # On a full disk that of the last start has to do.
+            kept = token.read_text() if error.code == "disk_full" and token.exists() else ""
+            if len(kept) != len(self._token):
+                raise
+            self._token = kept
         path = self._folder / types.SOCKET_NAME
         path.unlink(missing_ok=True)
         with _short_path(path) as short_path:

@@ -88,7 +88,7 @@ class QuotaExceeded(CollaError):
 
 def disk_too_full(wanted_bytes: int, free_bytes: int) -> CollaError:
     """What shall be put does not fit the disk of this computer (`disk_full`)."""
-    message = f"{wanted_bytes:,} bytes do not fit this computer's disk, of which {free_bytes:,} are free."
+    message = f"This computer's disk is too full for {wanted_bytes:,} bytes more: {free_bytes:,} are free."
     return CollaError("disk_full", message, "Free some space, or put it on another computer.")
 
 

@@ -60,7 +60,7 @@ from colla.model.manifest import (
     too_many_files,
 )
 from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
-from colla.node.durable_files import disk_errors
+from colla.node.durable_files import disk_errors, unless_full
 from colla.node.object_store.materialiser import (
     Materialiser,
     SealedReader,
@@ -828,5 +828,5 @@ class Scrubber:
         return ChunkId(b"")
 
     def _note(self, place: ChunkId) -> None:
-        with disk_errors(self._place_path):
+        with disk_errors(self._place_path), unless_full():
             self._place_path.write_bytes(place)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
@@ -18,7 +19,7 @@ from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.contract.views import Identity, PresenceChange, PresencePhase
 from colla.core.services.locating import ExplainService, LocateService, ServiceLocated, UserAgent
-from colla.core.services.messages import AskWhy, Explanation, Locate, Located, LocationFailed
+from colla.core.services.messages import AskWhy, Explanation, Locate, Located, LocationFailed, StrandedAnswer
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
@@ -42,6 +43,7 @@ class World:
 
     def __init__(self, others: Sequence[NodeId]) -> None:
         self.here = dict.fromkeys(others)
+        self.full: list[NodeId] = []
         self.outbox = Outbox(1)
         specification = SignedSpecification(
             name="web", owner=OWNER, version=1, object=OBJECT, object_bytes=10, environment="static"
@@ -79,6 +81,9 @@ class World:
 
     def is_present(self, one: NodeId) -> bool:
         return one in self.here
+
+    def entry(self, one: NodeId) -> Any:
+        return SimpleNamespace(announcement=SimpleNamespace(disk_full=one in self.full))
 
     def owner_of(self, one: NodeId) -> MemberId:
         return MemberId(one)
@@ -257,3 +262,20 @@ def test_an_unknown_service_is_told() -> None:
     with pytest.raises(CollaError) as refused:
         world.tell(7, LocateService(SERVICE), NOW)
     assert refused.value.code == "not_found"
+
+
+def test_a_full_disk_is_believed_only_when_asked_entrusted_and_still_full() -> None:
+    world = World([node(1), node(2), node(3)])
+    assert world.existing is not None
+    runs_on = RunsOn(nodes=(node(1).hex(), node(2).hex()))
+    specification = msgspec.structs.replace(world.existing.specification, runs_on=runs_on)
+    world.existing = msgspec.structs.replace(world.existing, specification=specification)
+    world.full = [node(2), node(3)]
+    world.agent.watch(SERVICE, NOW)
+    for number in (1, 2, 3):
+        world.tell(node(number), StrandedAnswer(SERVICE, ReplicaId(b"r" * 16)), NOW)
+    assert [place.node for place in world.agent.locations(SERVICE)] == [node(2)]
+    world.full.append(node(1))
+    assert [place.node for place in world.agent.locations(SERVICE)] == [node(2)]
+    world.full.remove(node(2))
+    assert not world.agent.locations(SERVICE)

@@ -1,0 +1,85 @@
+"""What is wrong with one real computer of a test and no other: a full disk, a slow one, a clock, a flipped bit."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from computers import Computer
+
+MOUNT = 'mount -t tmpfs -o size=4g none "$0" && cp -a . "$0" && echo mounted && read _'
+SLOW_COMMITS = """
+import functools, os, sqlite3, time
+class Slow(sqlite3.Connection):
+    def execute(self, statement, *values):
+        while statement == "COMMIT" and os.path.exists({mark!r}):
+            time.sleep(0.05)
+        return super().execute(statement, *values)
+sqlite3.connect = functools.partial(sqlite3.connect, factory=Slow)
+"""
+WRONG_CLOCK = """
+import time
+time.time = lambda right=time.time: right() + {seconds}
+"""
+
+
+@contextlib.contextmanager
+def own_disk(computer: Computer) -> Iterator[None]:
+    """Its group's folder lies in memory, in a mount namespace that only its processes are in."""
+    command = ["unshare", "-Urm", "sh", "-c", MOUNT, str(computer.folder)]
+    with subprocess.Popen(
+        command, cwd=computer.folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout is not None and holder.stdout.readline() == b"mounted\n"
+        computer.prefix += ["nsenter", "-t", str(holder.pid), "-U", "-m", "--preserve-credentials"]
+        computer.folder = Path(f"/proc/{holder.pid}/root{computer.folder}")
+        yield
+
+
+def fill(computer: Computer) -> Path:
+    """Shrink its `own_disk` to 16 MiB and take all that is free of it; the file that does."""
+    shrink = ["mount", "--options-mode", "ignore", "-o", "remount,size=16m"]
+    subprocess.run([*computer.prefix, *shrink, computer.home / computer.folder.name], check=True)
+    ballast = computer.folder / "ballast"
+    with ballast.open("ab", buffering=0) as file:
+        for _ in range(17):
+            try:
+                file.write(bytes(1 << 20))
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                return ballast
+    raise AssertionError("this is no small disk")
+
+
+def slow_disk(computer: Computer) -> Path:
+    """From its next start on, its database commits nothing while the returned file exists."""
+    mark = computer.home / "slow"
+    _begin_with(computer, SLOW_COMMITS.format(mark=str(mark)))
+    return mark
+
+
+def wrong_clock(computer: Computer, seconds: float) -> None:
+    """From its next start on, its node reads a clock that is ahead by so much."""
+    _begin_with(computer, WRONG_CLOCK.format(seconds=seconds))
+
+
+def flip(path: Path, place: int) -> None:
+    """One bit of the file is another."""
+    mode = path.stat().st_mode
+    path.chmod(0o600)
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, place)[0] ^ 1]), place)
+    path.chmod(mode)
+
+
+def _begin_with(computer: Computer, code: str) -> None:
+    folder = computer.home.with_name(f"{computer.name}-hardware")
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(code)
+    paths = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
+    computer.prefix += ["env", f"PYTHONPATH={os.pathsep.join(paths)}"]
