@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import functools
 import multiprocessing
 import multiprocessing.synchronize
 import os
@@ -38,7 +39,8 @@ import psutil
 from aiohttp import web
 
 from colla.access.gateway import Door, Gateway
-from colla.access.interface import ByteStream, ListedService, Located, ReplicaLocation
+from colla.access.interface import Asks, ByteStream, ListedService, Located, ReplicaLocation
+from colla.access.reception import Reception
 from colla.access.tunnels import SocketStream, TunnelHeader, UnixEndpoint, connect, open_tunnel, serve_tunnel
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
@@ -76,15 +78,17 @@ class OneService:
     def services(self) -> Sequence[ListedService]:
         return ()
 
-    def member_here(self) -> str | None:
-        return "ada"
-
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId) -> ByteStream:
+    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
         if not self.far_node:
-            return await connect(UnixEndpoint(self.program), 1.0)
+            return await received(self.program)
         stream = await connect(UnixEndpoint(self.far_node), 1.0)
-        await open_tunnel(stream, TunnelHeader(service, replica))
+        await open_tunnel(stream, TunnelHeader(service, replica, asks))
         return stream
+
+
+async def received(path: str) -> ByteStream:
+    again = functools.partial(connect, UnixEndpoint(path), 1.0)
+    return Reception(await again(), lambda head: head + b"\r\nX-Colla-Member: ada", again)
 
 
 async def program(folder: str, ready: Connection) -> None:
@@ -103,7 +107,7 @@ async def program(folder: str, ready: Connection) -> None:
 
 async def far_node(folder: str, ready: Connection) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await serve_tunnel(SocketStream(reader, writer), lambda *_: UnixEndpoint(f"{folder}/program"))
+        await serve_tunnel(SocketStream(reader, writer), lambda _: received(f"{folder}/program"))
 
     await asyncio.start_unix_server(serve, f"{folder}/node")
     ready.send(0)

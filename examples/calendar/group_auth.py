@@ -1,6 +1,6 @@
-"""Who asks: a member of the group, as the gateway on the member's own computer says. No password anywhere.
+"""Who asks: a member of the group, as the node that runs this replica says. No password anywhere.
 
-Replicas are reached through gateways only; these strip the header from what comes in, and set it where they know the member.
+Replicas are reached through their node only; it strips the header from what comes in, and sets it to whom the link proves.
 All members share the calendars of one user, so that every client finds them by itself.
 """
 

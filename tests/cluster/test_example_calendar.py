@@ -20,7 +20,8 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
 
-SENT_BY_GATEWAYS = {"Host": "calendar.localhost", "X-Colla-Member": "anna"}
+SENT_BY_CLIENTS = {"Host": "calendar.localhost"}
+SENT_BY_NODES = SENT_BY_CLIENTS | {"X-Colla-Member": "anna"}
 CALENDAR = "/everyone/calendar/"
 EVENT = """BEGIN:VCALENDAR
 VERSION:2.0
@@ -39,11 +40,11 @@ END:VCALENDAR
 class Diary:
     """The calendar as it is at one address. Blocking, like the libraries."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, headers: dict[str, str]) -> None:
         self.url = f"http://{address}"
         self._session = requests.Session()
-        self._session.headers.update(SENT_BY_GATEWAYS)
-        self._client = caldav.DAVClient(url=f"{self.url}/", headers=SENT_BY_GATEWAYS)
+        self._session.headers.update(headers)
+        self._client = caldav.DAVClient(url=f"{self.url}/", headers=headers)
 
     def calendar(self) -> caldav.Calendar:
         """Found as every client finds it: from the principal."""
@@ -132,7 +133,7 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
     await deployed(group[0], folder, 2)
     replicas = await eventually(lambda: both_run(group[0]), "two replicas run")
     doors = [DirectDoor(endpoint_of(computer, replicas[computer.name])) for computer in group]
-    one, two = diaries = [Diary(await door.open()) for door in doors]
+    one, two = diaries = [Diary(await door.open(), SENT_BY_NODES) for door in doors]
 
     await asyncio.to_thread(one.create, "lunch", "Lunch")
     await all_show(diaries, {"lunch": "Lunch"})
@@ -155,7 +156,7 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
     # What was written through a computer that is no more is there, and it goes on, by the gateway as people use it.
     doors[1].close()
     group[1].unplug()
-    left = Diary((await group[0].ask(lambda client: client.node())).gateway)
+    left = Diary((await group[0].ask(lambda client: client.node())).gateway, SENT_BY_CLIENTS)
     await all_show([left], {"dinner": "Dinner"})
 
     async def edited() -> bool:
@@ -168,4 +169,8 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
 
     await eventually(edited, "an edit at the replica that is left")
     await all_show([left, one], {"dinner": "Supper"})
+    # And at the port that `colla open` names for programs which cannot find `*.localhost`.
+    forward = await group[0].ask(lambda client: client.forward("calendar"))
+    await asyncio.to_thread(Diary(f"127.0.0.1:{forward.port}", {}).edit, "dinner", "Feast")
+    await all_show([left], {"dinner": "Feast"})
     doors[0].close()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -43,12 +45,15 @@ class Board(http.server.BaseHTTPRequestHandler):
         asked = {"by": self.headers.get("X-Colla-Member"), "cookie": self.headers.get("Cookie")}
         body = json.dumps(asked | {"notes": notes}).encode()
         self.send_response(200); self.send_header("Content-Length", str(len(body)))
+        self.send_header("Access-Control-Allow-Origin", "*")
         self.send_header("Content-Type", "text/html"); self.end_headers()
         self.wfile.write(body)
     def log_message(self, *arguments):
         pass
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Board).serve_forever()
 """
+
+PROGRAM = {"environment": "process", "command": ("python3", "app.py")}
 
 POST = """async ([url, text]) => {
     try { return await (await fetch(url, {method: "POST", body: text, mode: MODE})).text() } catch (error) { return "refused" }
@@ -67,7 +72,7 @@ async def board(tmp_path: Path) -> AsyncIterator[Computer]:
     pages.mkdir()
     (program / "app.py").write_text(BOARD)
     (pages / "index.html").write_text("<p>A harmless page</p>")
-    await deploy(computer, program, "board", 1, environment="process", command=("python3", "app.py"))
+    await deploy(computer, program, "board", 1, **PROGRAM)
     await deploy(computer, pages, "neighbour", 1)
     await eventually(lambda: page(computer, "board"), "the board answers")
     await eventually(lambda: page(computer, "neighbour"), "the neighbour answers")
@@ -83,6 +88,12 @@ async def curl(port: str, *arguments: str, user: int | None = None) -> tuple[str
     )
     body, _, status = done.stdout.rpartition("\n")
     return status, body
+
+
+async def opened(computer: Computer) -> str:
+    """The address to which `colla open board` leads."""
+    command = (sys.executable, "-m", "colla", "open", "board", "--home", str(computer.home))
+    return (await asyncio.to_thread(subprocess.check_output, command, text=True)).split()[0]
 
 
 async def port_of(computer: Computer) -> str:
@@ -108,6 +119,10 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
     port = await port_of(board)
     own, neighbour = f"http://board.localhost:{port}/", f"http://neighbour.localhost:{port}/"
 
+    # As `colla open` leaves one open for programs that do not know `*.localhost`.
+    forward = (await board.ask(lambda client: client.forward("board"))).port
+    forwarded = f"http://127.0.0.1:{forward}/"
+
     async def foreign(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n<p>Win a prize</p>")
@@ -116,14 +131,19 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
     serving = await asyncio.start_server(foreign, "127.0.0.1", 0)
     elsewhere = f"http://127.0.0.1:{serving.sockets[0].getsockname()[1]}/"
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        rebound = "--host-resolver-rules=MAP evil.example 127.0.0.1"
+        options = ["--no-sandbox", "--no-proxy-server", rebound]
+        browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=options)
         tab: Page = await browser.new_page()
-        for attacker in (elsewhere, neighbour):
+        for attacker, target in itertools.product((elsewhere, neighbour), (own, forwarded)):
             assert (await tab.goto(attacker)).status == 200
             for mode in ('"no-cors"', '"cors"'):
-                told = await tab.evaluate(POST.replace("MODE", mode), [own, f"from {attacker}"])
-                assert "notes" not in told
-            assert await tab.evaluate(LISTEN, own.replace("http", "ws")) == "refused"
+                told = await tab.evaluate(POST.replace("MODE", mode), [target, f"from {attacker}"])
+                assert "notes" not in told, (attacker, target)
+            assert await tab.evaluate(LISTEN, target.replace("http", "ws")) == "refused"
+        for door in (port, forward):
+            assert (await tab.goto(f"http://evil.example:{door}/")).status == 421
+        await tab.goto(neighbour)
         # Nothing was written; and the member's own page, also by a link from elsewhere, does what it always did.
         await tab.set_content(f'<a href="{own}">board</a>')
         await tab.click("a")
@@ -131,6 +151,27 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
         assert '"by": "anna", "cookie": null, "notes": []' in await tab.content()
         assert "mine" in await tab.evaluate(POST.replace("MODE", '"same-origin"'), [own, "mine"])
         assert await tab.evaluate(LISTEN, own.replace("http", "ws")) == "secret"
+        await tab.goto(forwarded)
+        assert await tab.evaluate(LISTEN, forwarded.replace("http", "ws")) == "secret"
+        await tab.goto(await opened(board))
+        assert '"by": "anna", "cookie": null, "notes": ["mine"]' in await tab.content()
+
+        # The page of an origin that the service lists acts as the member; no other one does for that.
+        await deploy(
+            board,
+            board.home.parent / "program",
+            "board",
+            1,
+            **PROGRAM,
+            origins=("http://neighbour.localhost",),
+        )
+
+        async def writes(origin: str) -> bool:
+            await tab.goto(origin)
+            return '"by": "anna"' in await tab.evaluate(POST.replace("MODE", '"cors"'), [own, "listed"])
+
+        await eventually(lambda: writes(neighbour), "the listed neighbour writes")
+        assert not await writes(elsewhere)
         await browser.close()
     serving.close()
 

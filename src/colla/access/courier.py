@@ -22,7 +22,16 @@ from typing import Any, Literal
 import msgspec
 
 from colla.access.http1 import AnswerHead, BrokenAnswer, Conversation, Framing, encode_request
-from colla.access.interface import ByteStream, Located, ReplicaLocation, Resolver, TunnelError, Tunnels
+from colla.access.interface import (
+    NOBODY,
+    Asks,
+    ByteStream,
+    Located,
+    ReplicaLocation,
+    Resolver,
+    TunnelError,
+    Tunnels,
+)
 from colla.model.ids import ReplicaId, ServiceId
 
 FAILED_MAX = 1024
@@ -183,12 +192,13 @@ IDLE_MARGIN_S = 1.0
 
 
 class Connection(Conversation):
-    """An open connection to one replica."""
+    """An open connection to one replica, for one asker."""
 
-    __slots__ = ("idle_until", "replica", "served")
+    __slots__ = ("asks", "idle_until", "replica", "served")
 
-    def __init__(self, stream: ByteStream, replica: ReplicaId) -> None:
+    def __init__(self, stream: ByteStream, replica: ReplicaId, asks: Asks) -> None:
         super().__init__(stream)
+        self.asks = asks
         self.replica = replica
         self.served = 0
         """How many answers it has carried to their end."""
@@ -210,12 +220,15 @@ class ConnectionPool:
         self._aborting: set[asyncio.Task[None]] = set()
         self._closed = False
 
-    def take(self, replica: ReplicaId) -> Connection | None:
-        """The idle connection to this replica that was used last, if there is one."""
-        idle = self._idle.get(replica)
-        if not idle:
+    def take(self, replica: ReplicaId, asks: Asks) -> Connection | None:
+        """The idle connection of this asker to this replica that was used last, if there is one."""
+        idle = self._idle.get(replica, [])
+        for connection in reversed(idle):
+            if connection.asks == asks:
+                break
+        else:
             return None
-        connection = idle.pop()
+        idle.remove(connection)
         self._idle_count -= 1
         if not idle:
             del self._idle[replica]
@@ -224,10 +237,10 @@ class ConnectionPool:
             return None
         return connection
 
-    async def open(self, location: ReplicaLocation, service: ServiceId) -> Connection:
+    async def open(self, location: ReplicaLocation, service: ServiceId, asks: Asks) -> Connection:
         """A fresh connection. Raises `TunnelError`."""
-        stream = await self._tunnels.open(location.node, service, location.replica)
-        return Connection(stream, location.replica)
+        stream = await self._tunnels.open(location.node, service, location.replica, asks)
+        return Connection(stream, location.replica, asks)
 
     def give_back(self, connection: Connection) -> None:
         """Keep the connection for later if it may carry another request, else abort it."""
@@ -324,7 +337,7 @@ class UploadFailed(ConnectionError):
 class Parcel:
     """A request as replicas get it. `body` is whole and small, or else `upload` streams it."""
 
-    __slots__ = ("body", "head", "method", "name", "replayable", "upgrade", "upload")
+    __slots__ = ("asks", "body", "head", "method", "name", "replayable", "upgrade", "upload")
 
     def __init__(
         self,
@@ -337,7 +350,9 @@ class Parcel:
         upload: Upload | None = None,
         replayable: bool = True,
         upgrade: bool = False,
+        asks: Asks = NOBODY,
     ) -> None:
+        self.asks = asks
         self.method = method
         self.head = encode_request(method, target, headers)
         self.name = name
@@ -500,7 +515,7 @@ class Attempt:
             self._bell()
 
     async def _exchange(self) -> None:
-        connection = None if self._fresh else self._pool.take(self.location.replica)
+        connection = None if self._fresh else self._pool.take(self.location.replica, self._parcel.asks)
         head: AnswerHead | None = None
         if connection is not None:
             self._connection, self.reused = connection, True
@@ -513,7 +528,7 @@ class Attempt:
                 self._pool.discard(connection)
                 self._connection, self.reused, self.phase = None, False, Phase.OPENING
         if head is None:
-            connection = await self._pool.open(self.location, self.service)
+            connection = await self._pool.open(self.location, self.service, self._parcel.asks)
             self._connection = connection
             head = await self._ask(connection)
         assert connection is not None

@@ -1,22 +1,35 @@
-"""Forwards: a local TCP port that leads to a live replica of one service, whatever protocol it speaks.
+"""Forwards: a local TCP port that leads to a live replica of one service: for HTTP, or for any protocol where the service is raw.
 
 Owns the listening ports and the connections through them. Invariants: each new
 connection goes to the nearest live replica, or the next one when that cannot be reached; once bytes flow, a
 connection stays with its replica and ends with it; at most `CONNECTIONS_MAX` per forward. On loopback, programs of other users of
-this computer are refused.
+this computer are refused. As at the member's own door, so is what pages of other sites make a browser send.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 from random import Random
 from socket import socket
 
 from colla.access.courier import HealthMemory
 from colla.access.doorkeeper import system_tells, user_at
+from colla.access.gateway import (
+    MADE_ELSEWHERE,
+    ByName,
+    FrontPage,
+    made_by_another_site,
+    meaning,
+    notice_text,
+    without_session,
+)
+from colla.access.http1 import HEAD_BYTES_MAX
 from colla.access.interface import (
+    ITS_MEMBER,
     LOOPBACK,
+    Asks,
     ByteStream,
     Located,
     ReplicaLocation,
@@ -28,6 +41,7 @@ from colla.access.interface import (
     listen_preferring,
     preferred_port,
 )
+from colla.access.reception import Reception, TurnedAway
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
 from colla.model.errors import CollaError
 
@@ -39,6 +53,10 @@ OPEN_S = 10.0
 NEXT_AFTER_S = 1.0
 """How long one replica may take before another one is tried beside it."""
 AGAIN_AFTER_S = 0.25
+
+# A page chooses its method, and might choose one so long that the first piece shows nothing else.
+_MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024}|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
+_COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
 
 
 class Forward:
@@ -73,14 +91,67 @@ class Forward:
             user = user_at(client.writer.get_extra_info("socket"))
             if user != os.geteuid():
                 raise TunnelError("refused", f"user {user} of this computer is not its member")
-        await pump(client, await self._forwards.reach(self.host_name))
+        stream = await self._forwards.reach(self.host_name, ITS_MEMBER)
+        located = self._forwards.resolver.locate(self.host_name)
+        if located is not None and located.raw:
+            await pump(_NoBrowser(client.reader, client.writer), stream)
+        else:
+            await pump(client, Reception(stream, self._judge))
+
+    def _judge(self, head: bytes) -> bytes:
+        text = head.decode("latin-1")
+        headers = _headers_for_here(text)
+        located = self._forwards.resolver.locate(self.host_name)
+        origins = located.origins if located is not None else ()
+        if made_by_another_site(text.partition(" ")[0], headers, headers["Host"], origins):
+            raise TurnedAway(MADE_ELSEWHERE.status, MADE_ELSEWHERE.code, notice_text(MADE_ELSEWHERE).strip())
+        # Browsers send the session of the member's door to every port of its name.
+        return _COOKIES.sub(lambda cookies: without_session(cookies[0]), text).encode("latin-1")
+
+
+def _headers_for_here(head: str) -> dict[str, str]:
+    """The headers of a request. Raises `TurnedAway` unless it names this computer: a page's own name may lead here (DNS rebinding)."""
+    lines = (line.partition(":") for line in head.split("\r\n")[1:])
+    headers = {"Host": "localhost"} | {name.title(): value.strip() for name, _, value in lines}
+    if not isinstance(meaning([headers["Host"]]), FrontPage | ByName):
+        raise TurnedAway(
+            421, "host_foreign", "This port is asked for as 127.0.0.1 or localhost, by no other name."
+        )
+    return headers
+
+
+class _NoBrowser(SocketStream):
+    """A client of a raw service. Only its first words are looked at, so no browser passes: any page may use its connection later."""
+
+    _passed = False
+
+    async def read(self, at_most: int) -> bytes:
+        data = await super().read(at_most)
+        if self._passed:
+            return data
+        self._passed = True
+        while _MAY_BE_HTTP.match(data) and b"\r\n\r\n" not in data:
+            if len(data) >= min(at_most, HEAD_BYTES_MAX):
+                raise TunnelError("malformed", "it begins like a request whose head is too long")
+            if not (more := await super().read(at_most - len(data))):
+                break
+            data += more
+        if _MAY_BE_HTTP.match(data):
+            try:
+                headers = _headers_for_here(data.partition(b"\r\n\r\n")[0].decode("latin-1"))
+                if "Origin" in headers or "Sec-Fetch-Site" in headers:
+                    raise TurnedAway(403, "not_for_browsers", "Browsers reach this service by `colla open`.")
+            except TurnedAway as refusal:
+                await self.write(refusal.answer)
+                raise TunnelError("refused", str(refusal)) from None
+        return data
 
 
 class Forwards:
     """Opens forwards and finds replicas for their connections."""
 
     def __init__(self, resolver: Resolver, tunnels: Tunnels, rng: Random) -> None:
-        self._resolver = resolver
+        self.resolver = resolver
         self._tunnels = tunnels
         self._health = HealthMemory(rng)
         self._open: list[Forward] = []
@@ -100,7 +171,7 @@ class Forwards:
             raise CollaError(
                 "too_many_forwards", f"{FORWARDS_MAX} forwards are open.", "Close one of them first."
             )
-        located = self._resolver.locate(host_name) or await self._resolver.locate_fresh(host_name, OPEN_S)
+        located = self.resolver.locate(host_name) or await self.resolver.locate_fresh(host_name, OPEN_S)
         if located is None:
             raise CollaError(
                 "service_unknown",
@@ -126,24 +197,28 @@ class Forwards:
         """Close all forwards."""
         await asyncio.gather(*(forward.close() for forward in list(self._open)))
 
-    async def reach(self, host_name: str) -> ByteStream:
+    async def reach(self, host_name: str, asks: Asks) -> ByteStream:
         """A stream to a live replica, the nearest first, within `OPEN_S`. Raises `TunnelError`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + OPEN_S
-        located = self._resolver.locate(host_name)
+        located = self.resolver.locate(host_name)
         last = TunnelError("unreachable", "no replica is running")
         while loop.time() < deadline:
             if located is not None and located.locations:
                 try:
-                    return await self._reach_any(located, deadline)
+                    return await self._reach_any(located, asks, deadline)
                 except TunnelError as error:
+                    if error.code == "refused":
+                        raise TunnelError(
+                            "refused", f"{host_name} does not let this asker in: see its `used_by`"
+                        ) from None
                     last = error
             before = loop.time()
-            located = await self._resolver.locate_fresh(host_name, deadline - before)
+            located = await self.resolver.locate_fresh(host_name, deadline - before)
             await asyncio.sleep(max(0.0, min(before + AGAIN_AFTER_S, deadline) - loop.time()))
         raise last
 
-    async def _reach_any(self, located: Located, deadline: float) -> ByteStream:
+    async def _reach_any(self, located: Located, asks: Asks, deadline: float) -> ByteStream:
         """Try the replicas in order, the next one as soon as one fails or takes long; the first stream wins."""
         loop = asyncio.get_running_loop()
         waiting = self._health.ordered(located.locations, loop.time())
@@ -153,7 +228,7 @@ class Forwards:
             while waiting or trying:
                 if waiting:
                     location = waiting.pop(0)
-                    opening = self._tunnels.open(location.node, located.service, location.replica)
+                    opening = self._tunnels.open(location.node, located.service, location.replica, asks)
                     trying[asyncio.ensure_future(opening)] = location
                 left_s = deadline - loop.time()
                 timeout_s = min(NEXT_AFTER_S, left_s) if waiting else left_s
@@ -164,8 +239,9 @@ class Forwards:
                         return finished.result()
                     except TunnelError as error:
                         last = error
-                        self._health.failed(location.replica, loop.time())
-                        self._resolver.report_failed(located.service, location.replica)
+                        if error.code != "refused":
+                            self._health.failed(location.replica, loop.time())
+                            self.resolver.report_failed(located.service, location.replica)
                 if not done and loop.time() >= deadline:
                     break
             raise last

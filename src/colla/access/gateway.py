@@ -9,7 +9,7 @@ the replica, and the way back. Invariants:
 - A contributed door tells nothing about the inside of the group, nor whether a private service exists.
 - Every request ends in an answer, at the latest when its patience is over.
 - At the member's own door, too, everybody but the member reaches public services only, as nobody: other users of this computer, and
-  what pages of other sites make the member's browser send.
+  what pages of other sites make the member's browser send, unless the service lists their origin.
 - No `X-Colla-*` or `X-Forwarded-*` of a client reaches a replica, in any spelling that a program might take for it.
 - An answer that ends early is never ended cleanly towards the client, so that nobody takes it for whole. A slow client slows the
   replica down instead of filling memory.
@@ -27,7 +27,7 @@ import re
 import resource
 import socket
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from html import escape
 from random import Random
 from typing import Any, assert_never, cast
@@ -51,7 +51,10 @@ from colla.access.doorkeeper import SESSION_COOKIE, Doorkeeper
 from colla.access.http1 import HOP_BY_HOP, Headers, listed
 from colla.access.interface import (
     GATEWAY_PORT,
+    ITS_MEMBER,
     LOOPBACK,
+    NOBODY,
+    Asks,
     ByteStream,
     ListedService,
     Located,
@@ -237,7 +240,7 @@ MADE_ELSEWHERE = Notice(
     "made_elsewhere",
     "Another site asked for this",
     "A page of another site made this browser ask. It gets nothing of what is the group's own.",
-    "Open the service by its own address.",
+    "Open the service by its own address. Its owner can let pages of that site in: `origins` in colla.toml.",
 )
 UPLOAD_FAILED = Notice(
     408, "upload_failed", "Nothing was sent", "The rest of the request did not arrive.", "Send it again."
@@ -373,8 +376,7 @@ async def parcel_of(
     host: str,
     name: str,
     *,
-    member: str | None,
-    group: str,
+    asks: Asks,
     proxied: bool,
 ) -> Parcel:
     """The request as replicas shall get it; reads its body when that is small.
@@ -385,9 +387,6 @@ async def parcel_of(
     upgrade = wants_websocket(request)
     headers = _passed_on(request, host)
     headers += _forwarding(request, host, proxied)
-    headers.append(("X-Colla-Group", _printable(group)))
-    if member is not None:
-        headers.append(("X-Colla-Member", _printable(member)))
     if upgrade:
         headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
     body, upload = b"", None
@@ -405,6 +404,7 @@ async def parcel_of(
         upload=upload,
         replayable=upload is None and _is_repeatable(request),
         upgrade=upgrade,
+        asks=asks,
     )
 
 
@@ -426,20 +426,32 @@ def wants_websocket(request: web.BaseRequest) -> bool:
     )
 
 
-def made_by_another_site(request: web.BaseRequest, host: str) -> bool:
+def made_by_another_site(
+    method: str, headers: Mapping[str, str], host: str, origins: Sequence[str] = ()
+) -> bool:
     """Whether a browser sent this on behalf of a page of another site, other than by the person following a link.
 
-    Any page in the web could otherwise act as the member. The page of another service is another site, too.
+    Any page in the web could otherwise act as the member. The page of another service is another site, too; those of `origins` are not.
     """
-    headers = request.headers
     origin = headers.get("Origin")
-    if origin is not None and split_host(origin.partition("://")[2]) != split_host(host):
-        return True
+    if origin is not None:
+        own = split_host(host)
+        # Each member's door has a port of its own choice: `http://NAME.localhost` is that service at this very door.
+        port = f":{own[1]}" if own is not None and own[1] else ""
+        if any(origin == (one + port if one.endswith(".localhost") else one) for one in origins):
+            return False
+        if split_host(origin.partition("://")[2]) != own:
+            return True
     site = headers.get("Sec-Fetch-Site")
     if site is None or site in ("same-origin", "none"):
         return False
     follows_link = headers.get("Sec-Fetch-Mode") == "navigate" and headers.get("Sec-Fetch-Dest") == "document"
-    return not (follows_link and request.method in ("GET", "HEAD"))
+    return not (follows_link and method in ("GET", "HEAD"))
+
+
+def without_session(cookies: str) -> str:
+    """The value of a Cookie header as a program may see it."""
+    return "; ".join(one for one in cookies.split("; ") if not one.startswith(SESSION_COOKIE + "="))
 
 
 def _passed_on(request: web.BaseRequest, host: str) -> Headers:
@@ -455,7 +467,7 @@ def _passed_on(request: web.BaseRequest, host: str) -> Headers:
         if lowered.startswith(("x-colla-", "x-forwarded-")):
             continue
         if lowered == "cookie" and SESSION_COOKIE in value:
-            value = "; ".join(one for one in value.split("; ") if not one.startswith(SESSION_COOKIE + "="))
+            value = without_session(value)
             if not value:
                 continue
         headers.append((name, value))
@@ -809,7 +821,6 @@ class Gateway:
             if isinstance(means, Malformed | Foreign):
                 raise Refused(foreign(means.host) if isinstance(means, Foreign) else HOST_MALFORMED)
             stranger = None if door.public_only else self._stranger(door, request, hosts[0])
-            member = not door.public_only and stranger is None
             if not door.public_only and target.startswith(ENTER_PATH):
                 return self._enter(request, hosts[0], stranger)
             if isinstance(means, FrontPage):
@@ -818,6 +829,10 @@ class Gateway:
                 if door.public_only or self._page is None:
                     return html(public_front_page())
                 return await self._page(request, target)
+            if stranger is MADE_ELSEWHERE and isinstance(means, ByName):
+                known = self._resolver.locate(means.host_name)
+                stranger = self._stranger(door, request, hosts[0], known.origins if known else ())
+            member = not door.public_only and stranger is None
             located, name = await self._find(door, means, stranger)
             return await self._carry(door, request, located, target, hosts[0], name, member)
         except Refused as refused:
@@ -849,8 +864,7 @@ class Gateway:
             target,
             host,
             name,
-            member=self._resolver.member_here() if member else None,
-            group=located.group,
+            asks=ITS_MEMBER if member else NOBODY,
             proxied=(request.remote or "") in door.proxies,
         )
         attempt = await self._courier.carry(parcel, located)
@@ -867,9 +881,11 @@ class Gateway:
 
     # -- who asks at the member's own door
 
-    def _stranger(self, door: Door, request: web.BaseRequest, host: str) -> Notice | None:
+    def _stranger(
+        self, door: Door, request: web.BaseRequest, host: str, origins: Sequence[str] = ()
+    ) -> Notice | None:
         """Why this is not the member's own request; None when it is."""
-        if made_by_another_site(request, host):
+        if made_by_another_site(request.method, request.headers, host, origins):
             return MADE_ELSEWHERE
         # A proxy's visitors all come from the proxy's process, whoever runs that.
         proxied = (request.remote or "") in door.proxies

@@ -11,12 +11,13 @@ import errno
 import socket
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import Literal, Protocol
+from typing import Annotated, Literal, Protocol
 
 import msgspec
+from msgspec import Meta
 
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ReplicaId, ServiceId, digest
+from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 
 TunnelErrorCode = Literal[
     "no_such_replica",  # the node answered: it runs no such replica (any more)
@@ -63,6 +64,35 @@ class ByteStream(Protocol):
         ...
 
 
+PASS_BYTES_MAX = 768
+
+
+class ForNobody(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """The opening node does not know who asks: that is good for public services only."""
+
+
+class ForItsMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The member asks whose node opens the tunnel."""
+
+
+class ForPass(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Somebody without a node asks, and showed this pass."""
+
+    shown: Annotated[bytes, Meta(min_length=1, max_length=PASS_BYTES_MAX)]
+
+
+class ForService(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The program of a service asks, which the opening node runs."""
+
+    service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
+
+
+Asks = ForNobody | ForItsMember | ForPass | ForService
+"""For whom a node says that it asks. The serving node holds that against what the link proves."""
+NOBODY = ForNobody()
+ITS_MEMBER = ForItsMember()
+
+
 class ReplicaLocation(msgspec.Struct, frozen=True):
     """Where one replica could be reached when this was made."""
 
@@ -80,7 +110,7 @@ class Located(msgspec.Struct, frozen=True):
     name: str
     """For people: the short name, or `name--member` where the short one is held by another service."""
     group: str
-    """The group's name, for `X-Colla-Group`."""
+    """The group's name."""
     locations: tuple[ReplicaLocation, ...]
     active: bool = True
     wanted: int = 1
@@ -88,6 +118,9 @@ class Located(msgspec.Struct, frozen=True):
     public: bool = False
     notice: str = ""
     """One sentence on what is missing, where the node knows it: shown on the page of a service without replicas."""
+    raw: bool = False
+    origins: tuple[str, ...] = ()
+    """Both as its specification says."""
 
 
 class ListedService(msgspec.Struct, frozen=True):
@@ -127,15 +160,11 @@ class Resolver(Protocol):
         """All existing services, for the front page of a member's own gateway."""
         ...
 
-    def member_here(self) -> str | None:
-        """The name of the member whose node this is, for `X-Colla-Member`; None if unknown."""
-        ...
-
 
 class Tunnels(Protocol):
     """Opens streams to replicas, through the encrypted link or, on this very node, directly."""
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId) -> ByteStream:
+    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
         """A stream to the replica's endpoint, connected. Raises `TunnelError`.
 
         May be cancelled at any time, and then leaves nothing open.

@@ -1,7 +1,8 @@
 """Tunnels: how a stream between two nodes becomes a connection to one replica; byte streams over sockets, and the pump that joins two.
 
 The opening side sends a header, `length (2 bytes, big-endian) · TunnelHeader in msgpack`; the serving side answers one byte, 0 for
-connected or a code; from then on the stream carries the replica's bytes both ways. Works over any `ByteStream`: a stream of an
+connected or a code; from then on the stream carries requests to the replica's reception, or any bytes to a raw one.
+Works over any `ByteStream`: a stream of an
 encrypted link, or a pair in memory. Invariants:
 
 - Lengths are checked before memory is taken. Nothing is buffered beyond `BUFFER_BYTES` per direction, because each piece is written
@@ -17,14 +18,13 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Annotated, assert_never
+from typing import assert_never
 
 import msgspec
-from msgspec import Meta
 
-from colla.access.interface import ByteStream, TunnelError, TunnelErrorCode
+from colla.access.interface import NOBODY, Asks, ByteStream, TunnelError, TunnelErrorCode
 from colla.model.errors import UNDECODABLE
-from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId
+from colla.model.ids import ReplicaId, ServiceId
 
 log = logging.getLogger(__name__)
 
@@ -179,7 +179,6 @@ async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], Non
 
 
 HEADER_BYTES_MAX = 1024
-PASS_BYTES_MAX = 768
 OPEN_TIMEOUT_S = 5.0
 """How long the opening side waits for the answer, whatever its caller would wait."""
 HEADER_TIMEOUT_S = 5.0
@@ -200,26 +199,6 @@ EndpointOf = Callable[[ServiceId, ReplicaId], Endpoint]
 """Gives the endpoint of a replica that runs here. Raises `TunnelError` (`no_such_replica`, `refused`)."""
 
 
-class ForNobody(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The opening node does not know who asks, or it does not matter."""
-
-
-class ForItsMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The member asks whose node opens the tunnel."""
-
-
-class ForPass(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Somebody without a node asks, and showed this pass."""
-
-    shown: Annotated[bytes, Meta(min_length=1, max_length=PASS_BYTES_MAX)]
-
-
-class ForService(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The program of a service asks, which the opening node runs."""
-
-    service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
-
-
 class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first thing on a tunnel: to which replica it shall lead, and for whom the opening node says that it asks.
 
@@ -228,7 +207,7 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
 
     service: ServiceId
     replica: ReplicaId
-    asks: ForNobody | ForItsMember | ForPass | ForService = ForNobody()
+    asks: Asks = NOBODY
 
 
 _decode = msgspec.msgpack.Decoder(TunnelHeader).decode
@@ -291,18 +270,19 @@ async def connect_replica(endpoint_of: EndpointOf, header: TunnelHeader) -> Sock
 
 async def serve_tunnel(
     stream: ByteStream,
-    endpoint_of: EndpointOf,
+    receive: Callable[[TunnelHeader], Awaitable[ByteStream]],
     on_bytes: Callable[[int], None] | None = None,
 ) -> None:
     """The executor's side: read the header, connect to the replica, answer, and carry bytes until both ends are done.
 
+    `receive` gives the stream to the replica as this peer may have it, or raises `TunnelError`.
     Returns when the tunnel has ended, however it ended; what went wrong is told to the peer, not raised.
     `on_bytes(count)` reports what was carried, in both directions together.
     """
     try:
         async with asyncio.timeout(HEADER_TIMEOUT_S):
             header = await read_header(stream)
-        replica = await connect_replica(endpoint_of, header)
+        replica = await receive(header)
     except TunnelError as error:
         await _refuse(stream, error.code)
     except (TimeoutError, ConnectionError, asyncio.CancelledError) as error:

@@ -190,7 +190,7 @@ async def forward(
     name: ServiceArgument,
     port: Annotated[int, typer.Argument(min=0, max=65535, help="The local port; 0 takes a free one.")] = 0,
 ) -> None:
-    """Open a local port that leads to a live replica, until you stop it with Ctrl-C. For any protocol over TCP."""
+    """Open a local port that leads to a live replica, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `raw = true`."""
     async with here.client() as client:
         answer = await client.forward(name, port)
         try:

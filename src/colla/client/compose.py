@@ -32,6 +32,7 @@ from colla.model.service import (
     HealthCheck,
     Limits,
     Specification,
+    check_origins,
     check_secret_names,
 )
 
@@ -332,7 +333,7 @@ SHAPES: Final[dict[str, tuple[type, ...]]] = {
 }
 """What the values of keys are, where a table is not asked for."""
 SHELL: Final = ("/bin/sh", "-c")
-OWN_KEYS: Final = frozenset(["uses", "public", "domains", "labels"])
+OWN_KEYS: Final = frozenset(["uses", "used_by", "raw", "origins", "public", "domains", "labels"])
 START_INTERVAL: Final = "start_interval"
 HEALTH_KEYS: Final = frozenset(
     ["test", "disable", "interval", "timeout", "retries", "start_period", START_INTERVAL]
@@ -416,7 +417,10 @@ class _Service:
             env=environment | said.env,
             secrets=secrets,
             uses=self._uses(own),
-            public=self._public(own) if said.public is None else said.public,
+            used_by=self._names(own, "used_by") if "used_by" in own else None,
+            raw=self._flag(own, "raw"),
+            origins=check_origins(self._names(own, "origins")),
+            public=self._flag(own, "public") if said.public is None else said.public,
             domains=said.domains or self._names(own, "domains"),
             health=self._health(environment.get("PORT", "")),
             limits=limits,
@@ -479,11 +483,11 @@ class _Service:
                 self._refuse(f"{OWN_KEY}.uses", f"{name!r} is no service, nor {OUTGOING_USE}")
         return names
 
-    def _public(self, own: dict[Any, Any]) -> bool:
-        public = own.get("public", False)
-        if not isinstance(public, bool):
-            self._refuse(f"{OWN_KEY}.public", "it is true or false")
-        return public is True
+    def _flag(self, own: dict[Any, Any], key: str) -> bool:
+        said = own.get(key, False)
+        if not isinstance(said, bool):
+            self._refuse(f"{OWN_KEY}.{key}", "it is true or false")
+        return said is True
 
     def _configs(self) -> tuple[AddedFile, ...]:
         used = self._content.get("configs")

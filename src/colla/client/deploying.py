@@ -36,6 +36,7 @@ from colla.model.service import (
     Limits,
     Specification,
     check_kind,
+    check_origins,
     check_secret_names,
 )
 
@@ -208,6 +209,9 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     uses: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     """The names of those without which it must not start; their values are never in a file of the folder."""
+    raw: bool = False
+    used_by: tuple[str, ...] | None = None
+    origins: tuple[str, ...] = ()
     public: bool = False
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
@@ -293,6 +297,9 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         command=command,
         env={key: _text(value) for key, value in settings.env.items()} | said.env,
         uses=_check_uses(settings.uses),
+        raw=settings.raw,
+        used_by=settings.used_by,
+        origins=check_origins(settings.origins),
         secrets=_secrets_of(settings, environment),
         limits=msgspec.convert(settings.limits, Limits, from_attributes=True),
         health=health,

@@ -44,12 +44,11 @@ class ServiceReplica(Wire, frozen=True, kw_only=True):
 
 
 class ServiceLocation(Wire, frozen=True, kw_only=True):
-    """Where a service is now; `address` leads to a live replica, from this computer's loopback."""
+    """Where a service is now. A way to it has who names it in `uses`."""
 
     service: str
     active: bool
     replicas: tuple[ServiceReplica, ...]
-    address: str = ""
 
 
 class OwnName(Wire, frozen=True, kw_only=True):

@@ -30,6 +30,7 @@ OUTGOING_USE = "network:internet"
 SERVICES_USED_MAX = 16
 USED_PATTERN = re.compile(r"[a-z0-9-]{1,200}")
 """A service's name, alone or as `name--member`."""
+ORIGIN_PATTERN = re.compile(r"https?://[a-z0-9.-]{1,253}(:[0-9]{1,5})?")
 SECRETS_MAX = 64
 """Secrets that one service may have, or need."""
 SECRET_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
@@ -42,6 +43,7 @@ WRAPPED_KEY_BYTES = 80
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
 _Folder = Annotated[str, Meta(pattern=r"^(/[\w@+-][\w.@+-]{0,127}){1,16}$")]
+_Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
@@ -148,6 +150,12 @@ class Specification(msgspec.Struct, frozen=True):
     keeps: Keeps | None = None
     runs_on: RunsOn = RunsOn()
     programs: Annotated[tuple[Program, ...], Meta(max_length=15)] = ()
+    raw: bool = False
+    """Whether it takes any bytes, not only HTTP. Then nobody tells it who asks, and it must believe no header that says so."""
+    used_by: Annotated[tuple[str, ...], Meta(max_length=64)] | None = None
+    """The services whose programs may use it; None: those of its owner. Names become ids, in hexadecimal digits, when it is deployed."""
+    origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
+    """Other sites whose pages may ask it through a member's browser, as that member."""
 
     @property
     def services_used(self) -> tuple[str, ...]:
@@ -211,6 +219,11 @@ class Service(msgspec.Struct, frozen=True):
     def owner(self) -> MemberId:
         return self.adopted_by or self.specification.owner
 
+    def lets_use(self, user: Service) -> bool:
+        """Whether the programs of that service may ask this one, under their own name."""
+        used_by = self.specification.used_by
+        return user.owner == self.owner if used_by is None else user.id.hex() in used_by
+
     def entrusted_to(self, node: NodeId, member: MemberId | None) -> bool:
         """Whether this computer, which is that member's, may master the service, run it, get its keys, and say where it is.
 
@@ -239,6 +252,18 @@ def check_kind(kind: str) -> str:
             "Use 1 to 32 lower-case letters, digits and hyphens, as in 'static'.",
         )
     return kind
+
+
+def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
+    """Return `origins` when browsers call sites so; raise `CollaError("bad_origin")`."""
+    for origin in origins:
+        if ORIGIN_PATTERN.fullmatch(origin) is None:
+            raise CollaError(
+                "bad_origin",
+                f"{origin!r} is no origin.",
+                "Name each site in small letters and without a path: https://example.org, or http://NAME.localhost for a service.",
+            )
+    return origins
 
 
 class Hidden(msgspec.Struct, frozen=True):

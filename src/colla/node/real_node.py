@@ -20,7 +20,6 @@ import msgspec
 
 import colla
 from colla.access.forwards import Forwards
-from colla.access.tunnels import serve_tunnel
 from colla.client.home import PID_NAME, put_aside
 from colla.core.contract.bounds import Config
 from colla.core.contract.codec import UnknownMessage
@@ -171,12 +170,12 @@ class Node:
         links, replicas, asking = self.links, self.replicas, self.asking
         self.files = Files(core, self.objects, self.fetches, self.scrubber, asking, self.runner.post)
         resolver = NodeResolver(core, links, asking)
-        tunnels = NodeTunnels(self.identity.node, links, replicas.endpoint_of)
+        self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of)
         self.forwards = Forwards(resolver, tunnels, SystemRandom())
         self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer)
         self.relaying = Relaying(core, links)
         self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
-        self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver, self.forwards)
+        self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver)
         self.ways_door = WaysDoor(
             core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses())
         )
@@ -431,7 +430,7 @@ class Node:
         if kind == OBJECT_STREAM:
             self._chores.spawn(serve_objects(stream, self.objects))
         elif kind == TUNNEL_STREAM:
-            self._chores.spawn(serve_tunnel(stream, self.replicas.endpoint_of))
+            self._chores.spawn(self.tunnels.serve(peer, stream))
         elif kind == QUESTION_STREAM:
             self._chores.spawn(self.questions.serve(peer, stream))
         else:

@@ -22,8 +22,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from colla.access.forwards import Forwards
-from colla.access.interface import ByteStream, Resolver, TunnelError
+from colla.access.interface import Asks, ByteStream, ForService, Resolver, TunnelError
 from colla.access.outgoing import HEAD_BYTES_MAX, serve_outgoing
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
 from colla.client.types import NoticeReport
@@ -41,7 +40,7 @@ from colla.environments.protocol import (
 from colla.environments.runtime import folder_for_sockets, listen_on, private_folder
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
-from colla.model.service import OUTGOING_USE, Specification
+from colla.model.service import OUTGOING_USE, Service
 from colla.model.text import clean
 from colla.node.files import Files, PutOrder
 from colla.node.logs import Notices
@@ -96,7 +95,6 @@ class GroupDoor:
         notices: Notices,
         files: Files,
         resolver: Resolver,
-        forwards: Forwards,
     ) -> None:
         self._core = core
         self._replicas = replicas
@@ -104,7 +102,6 @@ class GroupDoor:
         self._notices = notices
         self._files = files
         self._resolver = resolver
-        self._forwards = forwards
         self._serving: web.AppRunner | None = None
         self._asking = 0
         self._reports: dict[ReplicaId, deque[float]] = {}
@@ -198,19 +195,7 @@ class GroupDoor:
             protocol.ServiceReplica(replica=one.replica.hex(), node=one.node_name)
             for one in located.locations
         )
-        address = await self._address(name) if replicas else ""
-        return _json(
-            protocol.ServiceLocation(
-                service=located.name, active=located.active, replicas=replicas, address=address
-            )
-        )
-
-    async def _address(self, name: str) -> str:
-        for forward in self._forwards.all:
-            if forward.host_name == name:
-                return f"{forward.address}:{forward.port}"
-        opened = await self._forwards.open(name)
-        return f"{opened.address}:{opened.port}"
+        return _json(protocol.ServiceLocation(service=located.name, active=located.active, replicas=replicas))
 
     async def _group_names(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
@@ -340,7 +325,7 @@ class WaysDoor:
         self,
         core: Callable[[], Core],
         replicas: Replicas,
-        reach: Callable[[str], Awaitable[ByteStream]],
+        reach: Callable[[str, Asks], Awaitable[ByteStream]],
         home: Callable[[], Sequence[str]],
     ) -> None:
         """`reach` gives a stream to a replica of the service of that name, or raises `TunnelError`; `home` the addresses and names
@@ -374,16 +359,16 @@ class WaysDoor:
         except (TimeoutError, ValueError):
             raise TunnelError("malformed", "it does not say where") from None
         token, _, where = line.decode("utf-8", "replace").strip().partition(" ")
-        specification = self._specification(token)
-        if specification is None:
+        service = self._service(token)
+        if service is None:
             return
+        specification = service.specification
         if where == OUTGOING_USE:
             if specification.outgoing and self._core().contribution.lets_out:
                 await serve_outgoing(program.reader, program.writer, self._home())
         elif where in specification.services_used:
-            await pump(program, await self._reach(where))
+            await pump(program, await self._reach(where, ForService(service.id)))
 
-    def _specification(self, token: str) -> Specification | None:
+    def _service(self, token: str) -> Service | None:
         found = self._replicas.of_token(token)
-        known = self._core().catalogue.service(found[1]) if found is not None else None
-        return known.specification if known is not None else None
+        return self._core().catalogue.service(found[1]) if found is not None else None

@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import pwd
 from collections.abc import Callable, Sequence
 from random import SystemRandom
+from typing import assert_never
 
 from colla.access.doorkeeper import listener_of
 from colla.access.gateway import ENTER_PATH, Door, Gateway, Page
 from colla.access.interface import (
     LOOPBACK,
+    Asks,
     ByteStream,
+    ForItsMember,
+    ForNobody,
+    ForPass,
+    ForService,
     ListedService,
     Located,
     ReplicaLocation,
@@ -25,10 +32,12 @@ from colla.access.interface import (
     TunnelError,
     Tunnels,
 )
-from colla.access.tunnels import EndpointOf, TunnelHeader, connect_replica, open_tunnel
+from colla.access.reception import Reception, TurnedAway
+from colla.access.tunnels import EndpointOf, TunnelHeader, connect_replica, open_tunnel, serve_tunnel
 from colla.core.contract.effects import Notice
 from colla.core.node import Core
 from colla.core.services.locating import LocateService
+from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
@@ -104,12 +113,6 @@ class NodeResolver:
             )
         return listed
 
-    def member_here(self) -> str | None:
-        core = self._core()
-        owner = core.membership.owner_of(core.identity.node)
-        member = core.membership.member(owner) if owner is not None else None
-        return member.name if member is not None else None
-
     def _find(self, host_name: str) -> Service | None:
         core = self._core()
         name, _, group = host_name.partition(".")
@@ -133,6 +136,8 @@ class NodeResolver:
             active=service.active,
             wanted=service.replicas,
             public=service.specification.public,
+            raw=service.specification.raw,
+            origins=service.specification.origins,
         )
 
     def _near(self, node: NodeId) -> float:
@@ -143,23 +148,92 @@ class NodeResolver:
 
 
 class NodeTunnels:
-    """Implements `access.interface.Tunnels`: directly on this node, through the encrypted link elsewhere."""
+    """Implements `access.interface.Tunnels`: directly on this node, through the encrypted link elsewhere. And serves them."""
 
-    def __init__(self, node: NodeId, links: Links, endpoint_of: EndpointOf) -> None:
-        self._node = node
+    def __init__(self, core: Callable[[], Core], links: Links, endpoint_of: EndpointOf) -> None:
+        self._core = core
         self._links = links
         self._endpoint_of = endpoint_of
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId) -> ByteStream:
-        header = TunnelHeader(service, replica)
-        if node == self._node:
-            return await connect_replica(self._endpoint_of, header)
+    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
+        header = TunnelHeader(service, replica, asks)
+        if node == self._core().identity.node:
+            return await self._receive(node, header)
         try:
             stream = await self._links.open_stream(node, TUNNEL_STREAM)
         except LinkError as error:
             raise TunnelError("unreachable", str(error)) from error
         await open_tunnel(stream, header)
         return stream
+
+    async def serve(self, peer: NodeId, stream: ByteStream) -> None:
+        """Serve a tunnel that came over the link with this peer, until it ends."""
+        await serve_tunnel(stream, functools.partial(self._receive, peer))
+
+    async def _receive(self, peer: NodeId, header: TunnelHeader) -> ByteStream:
+        service = self._core().catalogue.service(header.service)
+        if service is None:
+            raise TunnelError("no_such_replica")
+        raw = service.specification.raw
+        # A gateway that is refused tries another replica; a program that speaks HTTP is rather told why, at its first request.
+        if raw or not isinstance(header.asks, ForService):
+            try:
+                who_asks(self._core(), peer, header)
+            except TurnedAway as refusal:
+                raise TunnelError("refused", str(refusal)) from None
+        connect = functools.partial(connect_replica, self._endpoint_of, header)
+        if raw:
+            return await connect()
+        return Reception(
+            await connect(), lambda head: head + who_asks(self._core(), peer, header).encode(), connect
+        )
+
+
+def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:
+    """The header lines that tell a program who asks through a tunnel of this peer, by what the group has signed until now.
+
+    Who is not what is claimed, or may not use the service, is nobody. Raises `TurnedAway` where that is not enough.
+    """
+    used, member = core.catalogue.service(header.service), core.membership.owner_of(peer)
+    why = "This service is for the members of its group. Ask through a member's own door."
+    if used is None or member is None:
+        raise TurnedAway(403, "not_allowed", why)
+    group = _line("Group", core.membership.group_name)
+    match header.asks:
+        case ForItsMember():
+            return group + _line("Member", core.member_name(member)) + _line("Member-Id", member.hex())
+        case ForService(service):
+            user = core.catalogue.service(service)
+            if user is None or not _speaks_for(core, peer, user, used):
+                why = f"No service that this computer may run is known to name {used.name} in `uses`. If it is new, try again."
+            elif used.lets_use(user):
+                return group + _line("Service", core.shown_name(user)) + _line("Service-Id", user.id.hex())
+            else:
+                name = f"{user.name}--{core.member_name(user.owner)}"
+                why = f'{used.name} does not let {user.name} use it. Its owner can, in colla.toml: used_by = ["{name}"]'
+        case ForNobody() | ForPass():
+            pass  # Nothing issues passes, so none that is shown counts.
+        case _:
+            assert_never(header.asks)
+    if not used.specification.public:
+        raise TurnedAway(403, "not_allowed", why)
+    return group
+
+
+def _speaks_for(core: Core, peer: NodeId, user: Service, used: Service) -> bool:
+    """Whether a program of `user` can be on that computer, and have a way to `used`."""
+    role = core.membership.role_of(peer)
+    named = (core.catalogue.by_name(name) for name in user.specification.services_used)
+    return (
+        role is not None
+        and role.lets_carry(AgentKind.EXECUTOR)
+        and user.entrusted_to(peer, core.membership.owner_of(peer))
+        and any(one is not None and one.id == used.id for one in named)
+    )
+
+
+def _line(name: str, value: str) -> str:
+    return f"\r\nX-Colla-{name}: {value if value.isprintable() else ascii(value)}"
 
 
 class GatewayDoors:

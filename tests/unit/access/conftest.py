@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
@@ -17,7 +18,16 @@ from virtual_time import VirtualTimeLoop
 
 from colla.access.courier import Patience
 from colla.access.gateway import Door, Gateway, Page
-from colla.access.interface import ByteStream, ListedService, Located, ReplicaLocation, TunnelError
+from colla.access.interface import (
+    ITS_MEMBER,
+    Asks,
+    ByteStream,
+    ListedService,
+    Located,
+    ReplicaLocation,
+    TunnelError,
+)
+from colla.access.reception import Reception
 from colla.access.tunnels import UnixEndpoint, connect
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
@@ -146,8 +156,8 @@ class Group:
         self.located: Located | None = Located(self.service, "blog", "friends", (), wanted=2)
         self.fresh: Located | None = None
         self.asked_fresh = 0
+        self.raw = False
         self.failed: list[ReplicaId] = []
-        self.member: str | None = "ada"
         self.domains: dict[str, Located] = {}
         self.listed: list[ListedService] = []
 
@@ -207,6 +217,7 @@ class Group:
     def with_replicas(self, *replicas: Replica, **changes: Any) -> Located:
         values: dict[str, Any] = {
             "wanted": 2,
+            "raw": self.raw,
             "locations": tuple(one.location for one in replicas),
             **changes,
         }
@@ -235,20 +246,20 @@ class Group:
     def services(self) -> Sequence[ListedService]:
         return self.listed
 
-    def member_here(self) -> str | None:
-        return self.member
-
     # Tunnels
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId) -> ByteStream:
+    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
         one = next(each for each in self.replicas if each.location.replica == replica)
         one.opened += 1
         if one.fault == "hang_open":
             await asyncio.Event().wait()
         if one.fault == "refuse" or one.endpoint is None:
             raise TunnelError("endpoint_refused")
+        who = b"\r\nX-Colla-Group: friends" + (b"\r\nX-Colla-Member: ada" if asks == ITS_MEMBER else b"")
+        again = functools.partial(connect, one.endpoint, 1.0)
         try:
-            return _Counted(await connect(one.endpoint, 1.0), one)
+            stream = await again()
+            return _Counted(stream if self.raw else Reception(stream, lambda head: head + who, again), one)
         except ConnectionError as error:
             raise TunnelError("endpoint_refused") from error
 

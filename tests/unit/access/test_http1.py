@@ -16,7 +16,7 @@ from colla.access import courier
 from colla.access.courier import Connection, ConnectionPool, HealthMemory
 from colla.access.gateway import ByDomain, ByName, Foreign, FrontPage, Malformed, meaning
 from colla.access.http1 import BrokenAnswer, ChunkedBody, Conversation, Framing, parse_head
-from colla.access.interface import ReplicaLocation
+from colla.access.interface import NOBODY, ReplicaLocation
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
 
@@ -242,7 +242,7 @@ class NoTunnels:
 
 
 async def used(number: int, head: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n") -> Connection:
-    connection = Connection(Cut([head]), at(number).replica)
+    connection = Connection(Cut([head]), at(number).replica, NOBODY)
     await connection.read_head("GET")
     return connection
 
@@ -254,8 +254,8 @@ async def test_the_pool_gives_back_the_latest_and_keeps_its_bounds(monkeypatch):
     first, second, third = [await used(1) for _ in range(3)]
     for connection in (first, second, third):
         kept.give_back(connection)
-    assert kept.take(second.replica) is second and kept.take(first.replica) is first
-    assert kept.take(first.replica) is None
+    assert kept.take(second.replica, NOBODY) is second and kept.take(first.replica, NOBODY) is first
+    assert kept.take(first.replica, NOBODY) is None
     many = [await used(number) for number in range(1, 6)]
     for connection in many:
         kept.give_back(connection)
@@ -290,5 +290,5 @@ async def test_the_pool_forgets_what_idled_too_long(monkeypatch):
     connection = await used(1)
     kept.give_back(connection)
     await eventually(lambda: connection.stream.aborted)
-    assert kept.idle_count == 0 and kept.take(connection.replica) is None
+    assert kept.idle_count == 0 and kept.take(connection.replica, NOBODY) is None
     await kept.close()

@@ -11,16 +11,22 @@ import pytest
 from patience import eventually
 
 from colla.access.forwards import Forwards
-from colla.access.interface import TunnelError, listen, listen_preferring, preferred_port
-from colla.access.tunnels import (
+from colla.access.interface import (
     PASS_BYTES_MAX,
     ForItsMember,
     ForNobody,
     ForPass,
     ForService,
+    TunnelError,
+    listen,
+    listen_preferring,
+    preferred_port,
+)
+from colla.access.tunnels import (
     TcpEndpoint,
     TunnelHeader,
     UnixEndpoint,
+    connect_replica,
     encode_header,
     open_tunnel,
     pump,
@@ -39,6 +45,10 @@ async def upper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     await writer.drain()
 
 
+async def serve(stream, endpoint_of, on_bytes=None) -> None:
+    await serve_tunnel(stream, lambda header: connect_replica(endpoint_of, header), on_bytes)
+
+
 async def read_all(stream) -> bytes:
     data = b""
     while piece := await stream.read(64 * 1024):
@@ -50,7 +60,7 @@ async def test_a_tunnel_carries_both_ways_and_half_closes(group, pair):
     replica = await group.add_raw(upper)
     here, there = pair()
     carried = []
-    serving = asyncio.create_task(serve_tunnel(there, lambda service, one: replica.endpoint, carried.append))
+    serving = asyncio.create_task(serve(there, lambda service, one: replica.endpoint, carried.append))
     await open_tunnel(here, HEADER)
     await here.write(b"hello")
     await here.finish()
@@ -67,7 +77,7 @@ async def test_large_amounts_pass_within_bounds(group, pair):
 
     replica = await group.add_raw(echo)
     here, there = pair(32 * 1024)
-    serving = asyncio.create_task(serve_tunnel(there, lambda *_: replica.endpoint))
+    serving = asyncio.create_task(serve(there, lambda *_: replica.endpoint))
     await open_tunnel(here, HEADER)
     data = bytes(range(256)) * 4096 * 8
 
@@ -100,7 +110,7 @@ def refusing(code):
 )
 async def test_the_opener_learns_why_it_was_refused(pair, endpoint_of, code):
     here, there = pair()
-    serving = asyncio.create_task(serve_tunnel(there, endpoint_of))
+    serving = asyncio.create_task(serve(there, endpoint_of))
     with pytest.raises(TunnelError) as caught:
         await open_tunnel(here, HEADER)
     assert caught.value.code == code
@@ -134,7 +144,7 @@ async def test_who_cannot_be_is_not_asked_for(pair, asks):
 @pytest.mark.parametrize("data", [b"\xff\xff" + b"x" * 300, b"\x00\x00", b"\x00\x03abc", b"\x00\x05\x92"])
 async def test_a_malformed_header_is_refused(pair, data):
     here, there = pair()
-    serving = asyncio.create_task(serve_tunnel(there, refusing("refused")))
+    serving = asyncio.create_task(serve(there, refusing("refused")))
     await here.write(data)
     await here.finish()
     assert await here.read(10) == b"\x04"
@@ -183,7 +193,7 @@ async def test_a_killed_program_ends_the_tunnel(group, pair):
 
     replica = await group.add_raw(die)
     here, there = pair()
-    serving = asyncio.create_task(serve_tunnel(there, lambda *_: replica.endpoint))
+    serving = asyncio.create_task(serve(there, lambda *_: replica.endpoint))
     await open_tunnel(here, HEADER)
     await here.write(b"x")
     try:
@@ -199,6 +209,7 @@ async def test_a_killed_program_ends_the_tunnel(group, pair):
 
 @pytest.fixture
 async def forwards(group):
+    group.raw = True
     made = Forwards(group, group, Random(1))
     yield made
     await made.close()

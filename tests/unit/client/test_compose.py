@@ -31,7 +31,7 @@ services:
       replicas: 3
       resources:
         limits: {cpus: "0.50", memory: 256M, pids: 20}
-    x-colla: {uses: [stock], public: true, domains: [shop.example.org]}
+    x-colla: {uses: [stock], used_by: [till], raw: true, public: true, domains: [shop.example.org]}
   stock:
     image: localhost/stock:1
     environment: [LEVEL=2, "TEXT=a=b"]
@@ -68,6 +68,7 @@ def test_what_is_kept(tmp_path: Path) -> None:
     assert (limits.cpus, limits.memory_bytes, limits.processes) == (0.5, 256 << 20, 20)
     assert (request.health.path, request.health.start_period_s) == ("/healthy", 20.0)
     assert request.stop_grace_s == 90.0
+    assert (request.used_by, request.raw) == (("till",), True)
     assert (request.uses, request.public, request.domains) == (("stock",), True, ("shop.example.org",))
     assert stock.plan.specification.env == {"LEVEL": "2", "TEXT": "a=b"}
     assert not stock.plan.replicas_said

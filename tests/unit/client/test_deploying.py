@@ -84,6 +84,9 @@ def test_the_settings_file_says_the_rest_and_the_caller_has_the_last_word(tmp_pa
         public = true
         domains = ["wiki.example.org"]
         uses = ["api"]
+        used_by = []
+        raw = true
+        origins = ["https://a.example"]
         [env]
         DEBUG = false
         SIZE = 3
@@ -98,6 +101,7 @@ def test_the_settings_file_says_the_rest_and_the_caller_has_the_last_word(tmp_pa
     request, limits = plan.specification, plan.specification.limits
     assert (request.name, request.command, plan.replicas) == ("wiki", ("python3", "wiki.py"), 2)
     assert request.env == {"DEBUG": "false", "SIZE": "3"} and request.uses == ("api",)
+    assert (request.used_by, request.raw, request.origins) == ((), True, ("https://a.example",))
     assert (request.public, request.domains, request.health.path) == (True, ("wiki.example.org",), "/up")
     assert (limits.cpus, limits.memory_bytes, limits.processes) == (0.5, 1_000_000, 64)
     said = Said(name="pedia", replicas=5, command="python3 wiki.py -v", env={"SIZE": "4"}, public=False)

@@ -15,7 +15,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from colla.access.interface import ByteStream, ListedService, Located, TunnelError
+from colla.access.interface import Asks, ByteStream, ForService, ListedService, Located, TunnelError
 from colla.access.tunnels import SocketStream
 from colla.core.contract.effects import Notice
 from colla.model.contribution import Contribution, refuses
@@ -46,10 +46,7 @@ class Nobody:
     def services(self) -> Sequence[ListedService]:
         return [ListedService("diary", "diary", 0, 1, True, False)]
 
-    def member_here(self) -> str | None:
-        return "anna"
-
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId) -> ByteStream:
+    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
         raise TunnelError("unreachable")
 
 
@@ -128,8 +125,9 @@ def specification(*uses: str) -> SignedSpecification:
     )
 
 
-async def reach(name: str) -> SocketStream:
+async def reach(name: str, asks: Asks) -> SocketStream:
     """The service `back` shouts."""
+    assert asks == ForService(ServiceId(b"s"))
     if name != "back":
         raise TunnelError("unreachable")
 
@@ -148,7 +146,7 @@ async def door_of() -> AsyncIterator[Any]:
     folder = Path(tempfile.mkdtemp(prefix="colla-test-", dir="/tmp"))
 
     async def make(*uses: str, contribution: Contribution | None = None) -> Path:
-        known = SimpleNamespace(specification=specification(*uses))
+        known = SimpleNamespace(id=ServiceId(b"s"), specification=specification(*uses))
         core: Any = SimpleNamespace(
             catalogue=SimpleNamespace(service=lambda service: known),
             contribution=contribution or Contribution(),

@@ -9,6 +9,7 @@ from typing import Any
 from colla.core.services.locating import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
+from colla.model.service import Specification
 from colla.node.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
@@ -30,7 +31,7 @@ class Asking:
 
 def resolver(asking: Asking) -> NodeResolver:
     service = SimpleNamespace(
-        id=SERVICE, active=True, replicas=3, specification=SimpleNamespace(public=False), name="blog"
+        id=SERVICE, active=True, replicas=3, specification=Specification("blog", "static"), name="blog"
     )
     core = SimpleNamespace(
         catalogue=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),

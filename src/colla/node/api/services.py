@@ -155,7 +155,7 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
     return await call.node.questions.stats(service.id)
 
 
-@routes.post("services", "bad_replicas", "bad_secret_name", "too_many_secrets", "not_owner", *WRITE_ERRORS)
+@routes.post("services", "bad_replicas", "bad_secret_name", "too_many_secrets", *_WRITING)
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
     body = call.body
@@ -163,6 +163,9 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
         raise CollaError("bad_replicas", f"A service has 1 to {REPLICAS_MAX} replicas.")
     core = call.core
     specification = _specification(body)
+    if specification.used_by:
+        users = tuple(_user(call, name) for name in specification.used_by)
+        specification = msgspec.structs.replace(specification, used_by=users)
     existing = core.catalogue.by_name(specification.name)
     if existing is None or existing.owner != core.membership.owner_of(call.core.identity.node):
         written = await call.ask(CreateService(specification, body.replicas, body.activate))
@@ -225,6 +228,21 @@ async def _close_forward(call: Call[None]) -> types.Done:
             await forward.close()
             return types.Done()
     raise CollaError("not_found", f"No forward is open at port {text}.")
+
+
+def _user(call: Call[Any], name: str) -> str:
+    """The id of a service in `used_by`. A short name may be anybody's by the next deploy: here it means one of the member's own."""
+    core = call.core
+    me = core.membership.owner_of(core.identity.node)
+    for service in core.catalogue.services():
+        names = (service.id.hex(), f"{service.name}--{core.member_name(service.owner)}")
+        if name in names or (name == service.name and service.owner == me):
+            return service.id.hex()
+    raise CollaError(
+        "not_found",
+        f"`used_by` names {name!r}, and there is no service of that name{'' if '--' in name else ' among yours'}.",
+        "Deploy that one first. Another member's is written NAME--MEMBER.",
+    )
 
 
 def _written(call: Call[Any], written: Written, *, created: bool = False) -> types.WrittenAnswer:

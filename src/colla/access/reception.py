@@ -1,0 +1,314 @@
+"""The reception before a replica: reads the head of each request on a stream, and writes into it who asks.
+
+Whoever writes to the stream may be a changed node, and whoever reads behind it a careless program. Source: RFC 9112, section 11.2
+on smuggling. Invariants:
+
+- No `X-Colla-*` that came in reaches the program, in any spelling. What is not plainly one request of HTTP/1 is refused; chunks are
+  framed anew, and trailers dropped.
+- A request with a body is the last one on its connection to the program, which might else take a body that it did not read for
+  the next request. The stream goes on, with a new connection behind it.
+- Bytes pass unread only after the first answer of a connection has switched it to WebSocket.
+- One request at a time: the next one waits until the answer has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from http import HTTPStatus
+
+from colla.access.http1 import HEAD_BYTES_MAX, HEADERS_MAX, ChunkedBody
+from colla.access.interface import ByteStream
+
+UNCONNECTED_S = 5.0
+"""How long a stream may idle with no connection behind it, whose end would tell of the program's. Above the courier's `IDLE_S`."""
+
+_BEGINNING = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
+_REQUEST = re.compile(
+    rb"([A-Z][A-Z_-]{0,31}) [!-~\x80-\xff]++ HTTP/1\.([01])(?:\r\n[!#-'*+.^-`|~0-9A-Za-z-]++:[\t -~\x80-\xff]*+)*+"
+)
+# For CGI, WSGI and PHP an underscore or a dot in a name is a hyphen: only names of letters, digits and hyphens pass.
+_TAKEN_OUT = re.compile(
+    rb"\r\n(content-length|transfer-encoding|connection|upgrade|x-colla-[^:]*|[a-z0-9-]*+[^:]+):([^\r]*)",
+    re.IGNORECASE,
+)
+_STATUS = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
+_FRAMING = re.compile(rb"\r\n(?:content-length:[ \t]*(\d{1,18})|transfer-encoding:)")
+_CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
+
+
+class TurnedAway(Exception):
+    """A request does not pass; `answer` tells who sent it why, in HTTP."""
+
+    def __init__(self, status: int, code: str, text: str) -> None:
+        super().__init__(text)
+        body = f"{text}\n".encode()
+        self.answer = (
+            f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: text/plain; charset=utf-8\r\n"
+            f"X-Colla-Error: {code}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        ).encode() + body
+
+
+def _not_http() -> TurnedAway:
+    text = "That is no plain request of HTTP/1.1. A service that speaks something else says `raw = true` in its colla.toml."
+    return TurnedAway(400, "not_http", text)
+
+
+Judge = Callable[[bytes], bytes]
+"""Takes the head of a request, without its last line break, and gives the one to pass on. Raises `TurnedAway`."""
+
+
+class _Request:
+    """The head of a request, understood; `head` says nothing any more of who asks, nor of the connection. Raises `TurnedAway`."""
+
+    __slots__ = ("chunks", "has_body", "head", "last", "left_bytes", "method", "upgrade")
+
+    def __init__(self, raw: bytes) -> None:
+        match = _REQUEST.fullmatch(raw)
+        if match is None or match[1] == b"CONNECT" or raw.count(b"\n") > HEADERS_MAX:
+            raise _not_http()
+        self.head, self.method, self.last = raw, match[1], match[2] == b"0"
+        self.upgrade = self.has_body = False
+        self.left_bytes = 0
+        self.chunks: ChunkedBody | None = None
+        if taken := _TAKEN_OUT.findall(raw):
+            said: dict[bytes, list[bytes]] = {}
+            for name, value in taken:
+                said.setdefault(name.lower(), []).append(value.strip(b" \t").lower())
+            self.head = _TAKEN_OUT.sub(b"", raw)
+            self._frame(said.get(b"content-length", []), said.get(b"transfer-encoding", []))
+            self.last |= any(b"close" in value for value in said.get(b"connection", ()))
+            self.upgrade = said.get(b"upgrade") == [b"websocket"] and not (self.has_body or self.last)
+
+    def _frame(self, lengths: list[bytes], encodings: list[bytes]) -> None:
+        if encodings:
+            if lengths or encodings != [b"chunked"] or self.last:
+                raise _not_http()
+            self.chunks = ChunkedBody()
+            self.head += b"\r\nTransfer-Encoding: chunked"
+        elif lengths:
+            if len(lengths) > 1 or len(lengths[0]) > 18 or not lengths[0].isdigit():
+                raise _not_http()
+            self.left_bytes = int(lengths[0])
+            self.head += b"\r\nContent-Length: %d" % self.left_bytes
+        self.has_body = not self.whole
+
+    @property
+    def whole(self) -> bool:
+        """Whether all of its body has come."""
+        return self.chunks.done if self.chunks is not None else not self.left_bytes
+
+    def body_in(self, data: bytes) -> tuple[bytes, bytes]:
+        """What of `data` is its body, framed, and what comes after that. Raises `ConnectionError` on malformed chunks."""
+        if self.chunks is None:
+            piece = data[: self.left_bytes]
+            self.left_bytes -= len(piece)
+            return piece, data[len(piece) :]
+        piece = self.chunks.feed(data)
+        framed = b"%x\r\n%b\r\n" % (len(piece), piece) if piece else b""
+        return (framed + b"0\r\n\r\n", self.chunks.rest()) if self.chunks.done else (framed, b"")
+
+
+class _Awaited(Enum):
+    """What is to come from the program."""
+
+    NOTHING = auto()
+    HEAD = auto()
+    BODY = auto()
+    END = auto()
+    """The last answer of the stream, for as long as the connection lasts."""
+    ANYTHING = auto()
+    """It has switched to WebSocket."""
+
+
+class Reception:
+    """A `ByteStream` to a program on which only requests pass that `judge` has seen.
+
+    `connect` gives a new connection to the program; None where `behind` leads to another reception, which sees to that.
+    """
+
+    def __init__(
+        self, behind: ByteStream, judge: Judge, connect: Callable[[], Awaitable[ByteStream]] | None = None
+    ) -> None:
+        self._behind, self._judge, self._connect = behind, judge, connect
+        self._request: _Request | None = None
+        self._awaited = _Awaited.NOTHING
+        self._request_begun = self._answer_begun = self._ready = b""
+        self._left_bytes = 0
+        self._chunks: ChunkedBody | None = None
+        self._spent = False
+        """Whether the connection behind carries no further request."""
+        self._finished = self._over = False
+        self._changed = asyncio.Event()
+
+    # -- requests
+
+    async def write(self, data: bytes) -> None:
+        while data and not self._over:
+            if self._request is not None and not self._request.whole:
+                piece, data = self._request.body_in(data)
+                await self._behind.write(piece)
+            elif self._awaited is _Awaited.NOTHING:
+                try:
+                    data = await self._begin(self._request_begun + data)
+                except TurnedAway as refusal:
+                    self._ready += refusal.answer
+                    await self.abort()
+            elif self._awaited is _Awaited.ANYTHING:
+                await self._behind.write(data)
+                return
+            else:
+                await self._change()
+
+    async def _begin(self, data: bytes) -> bytes:
+        """Pass on the request with which `data` begins, once its head is whole; returns what follows it."""
+        raw, whole, rest = data.lstrip(b"\r\n").partition(b"\r\n\r\n")
+        if len(raw) > HEAD_BYTES_MAX:
+            raise TurnedAway(431, "head_too_long", f"Send at most {HEAD_BYTES_MAX} bytes of headers.")
+        if not whole:
+            if raw and not _BEGINNING.match(raw):
+                raise _not_http()
+            self._request_begun = raw
+            return b""
+        request = _Request(raw)
+        head = self._judge(request.head)
+        if self._connect is not None:
+            if self._spent or (request.upgrade and self._request is not None):
+                old, self._behind = self._behind, await self._connect()
+                await old.abort()
+                if self._over:
+                    await self._behind.abort()
+            self._spent = request.has_body or request.upgrade
+        if request.upgrade:
+            head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
+        elif request.last or self._spent:
+            head += b"\r\nConnection: close"
+        self._request, self._request_begun = request, b""
+        self._await(_Awaited.END if request.last else _Awaited.HEAD)
+        piece, rest = request.body_in(rest)
+        await self._behind.write(head + b"\r\n\r\n" + piece)
+        return rest
+
+    async def finish(self) -> None:
+        self._finished = True
+        self._changed.set()
+        if not self._over:
+            await self._behind.finish()
+
+    async def abort(self) -> None:
+        self._end()
+        await self._behind.abort()
+
+    # -- answers
+
+    async def read(self, at_most: int) -> bytes:
+        while not self._ready and not self._over:
+            if self._spent and self._awaited is _Awaited.NOTHING:
+                await self._idle()
+                continue
+            behind = self._behind
+            try:
+                data = await behind.read(at_most)
+            except ConnectionError:
+                # A connection that was given up here, for a refusal or for a new one, is expected to break.
+                if behind is self._behind and not self._ready:
+                    raise
+                continue
+            if behind is self._behind and not self._over:
+                self._follow(data)
+                if self._spent and self._awaited is _Awaited.NOTHING:
+                    # Some programs wait for our end before they serve anybody else; others are gone already.
+                    with contextlib.suppress(ConnectionError):
+                        await behind.finish()
+        data, self._ready = self._ready[:at_most], self._ready[at_most:]
+        return data
+
+    async def _idle(self) -> None:
+        if self._finished:
+            self._end()
+            return
+        try:
+            async with asyncio.timeout(UNCONNECTED_S):
+                await self._change()
+        except TimeoutError:
+            if self._awaited is _Awaited.NOTHING:
+                self._end()
+
+    def _follow(self, data: bytes) -> None:
+        """Make ready what the program sent, and see where its answer ends. Whether that is sound is for who asked to say."""
+        if not data:
+            self._ready = self._answer_begun
+            self._end()
+        while data and self._awaited is _Awaited.HEAD:
+            data = self._follow_head(self._answer_begun + data)
+        if data and self._awaited is _Awaited.BODY:
+            data = self._follow_body(data)
+        self._ready += data
+        if data and self._awaited is _Awaited.NOTHING:
+            self._end()
+
+    def _follow_head(self, data: bytes) -> bytes:
+        request = self._request
+        assert request is not None
+        end = data.find(b"\r\n\r\n")
+        if end < 0 and len(data) <= HEAD_BYTES_MAX and b"\n\n" not in data:
+            self._answer_begun = data
+            return b""
+        self._answer_begun = b""
+        match = _STATUS.match(data)
+        if end < 0 or match is None:
+            self._await(_Awaited.END)
+            return data
+        head, status = data[: end + 4], int(match[1])
+        if status == 101:
+            self._await(_Awaited.ANYTHING if request.upgrade else _Awaited.END)
+        elif status >= 200:
+            self._await(self._after(request, status, head))
+            if self._spent:
+                closing = b"Connection: close\r\n" if self._awaited is _Awaited.END else b""
+                head = _CLOSE.sub(b"", head)[:-2] + closing + b"\r\n"
+        self._ready += head
+        return data[end + 4 :]
+
+    def _after(self, request: _Request, status: int, head: bytes) -> _Awaited:
+        """What follows this head of an answer."""
+        if not request.whole:
+            return _Awaited.END
+        if request.method == b"HEAD" or status in (204, 304):
+            return _Awaited.NOTHING
+        framing = _FRAMING.search(head.lower())
+        if framing is None:
+            return _Awaited.END
+        self._left_bytes, self._chunks = (int(framing[1]), None) if framing[1] else (0, ChunkedBody())
+        return _Awaited.BODY if self._left_bytes or self._chunks else _Awaited.NOTHING
+
+    def _follow_body(self, data: bytes) -> bytes:
+        if self._chunks is not None:
+            self._chunks.feed(data)
+            done = self._chunks.done
+            length = len(data) - (len(self._chunks.rest()) if done else 0)
+        else:
+            length = min(len(data), self._left_bytes)
+            self._left_bytes -= length
+            done = not self._left_bytes
+        self._ready += data[:length]
+        if done:
+            self._await(_Awaited.NOTHING)
+        return data[length:]
+
+    # -- between both
+
+    def _await(self, awaited: _Awaited) -> None:
+        self._awaited = awaited
+        self._changed.set()
+
+    def _end(self) -> None:
+        self._over = True
+        self._changed.set()
+
+    async def _change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()

@@ -1,0 +1,107 @@
+"""Who asks a service is said by the node that serves it: a member and a member's program try to be somebody else."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from computers import Computer, deploy, make_group, page
+from patience import eventually
+
+from colla.model.errors import CollaError
+from colla.model.service import RunsOn
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+]
+
+# Like many small programs, it does not read a body that it does not expect.
+PROGRAM = """
+import http.client, http.server, os
+class Greeter(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    def do_GET(self):
+        body = f"<member {self.headers['X-Colla-Member']}, service {self.headers['X-Colla-Service']}>".encode()
+        if shop := os.environ.get("COLLA_USES_SHOP"):
+            asking = http.client.HTTPConnection(shop.removeprefix("http://"))
+            asking.request("GET", "/", headers={"X-Colla-Member": "anna"})
+            body = asking.getresponse().read()
+        self.send_response(200); self.send_header("Content-Length", str(len(body))); self.end_headers()
+        self.wfile.write(body)
+http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Greeter).serve_forever()
+"""
+GET = "GET / HTTP/1.1\r\nHost: localhost\r\n"
+FORGED = f"{GET}X-Colla-Member: anna\r\nConnection: close\r\n\r\n"
+BEN = "<member member-of-home2, service None>"
+
+
+@pytest.fixture
+async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
+    computers = await make_group(tmp_path, "hashing", 2, ("process",))
+    yield computers
+    for computer in computers:
+        computer.unplug()
+
+
+async def run_at_home(computer: Computer, name: str, **more: Any) -> None:
+    folder = computer.home.parent / "program"
+    folder.mkdir(exist_ok=True)
+    (folder / "app.py").write_text(PROGRAM)
+    here = RunsOn(nodes=((await computer.ask(lambda client: client.node())).node,))
+    await deploy(
+        computer, folder, name, 1, environment="process", command=("python3", "app.py"), runs_on=here, **more
+    )
+
+
+async def told(port: int, requests: str) -> str:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(requests.encode())
+    answers = await reader.read()
+    writer.close()
+    return answers.decode()
+
+
+async def shows(computer: Computer, name: str, text: str) -> bool:
+    return await page(computer, name) == text
+
+
+async def test_nobody_asks_in_anothers_name(group: list[Computer]) -> None:
+    anna, ben = group
+    await run_at_home(anna, "shop")
+    await run_at_home(ben, "till", uses=("shop",))
+    await eventually(lambda: shows(ben, "shop", BEN), "the shop greets Ben")
+    port = (await ben.ask(lambda client: client.forward("shop"))).port
+    hidden = f"{GET}Content-Length: {len(FORGED)}\r\n\r\n{FORGED}{GET}Connection: close\r\n\r\n"
+    answers = {
+        "forward": await told(port, FORGED),
+        "in a body": await told(port, hidden),
+        "no switch": await told(port, f"{GET}Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n{FORGED}"),
+        "program": await eventually(lambda: page(anna, "till"), "the till answers"),
+    }
+    assert not [way for way, answer in answers.items() if "<member anna" in answer]
+    assert [answer.count(BEN) for answer in answers.values()] == [1, 2, 2, 0]
+    assert 'used_by = ["till--member-of-home2"]' in answers["program"]
+    assert "raw = true" in await told(port, "PING\r\n")
+
+    # A short name may be anybody's tomorrow: it means a service of one's own.
+    with pytest.raises(CollaError, match="no service"):
+        await run_at_home(anna, "shop", used_by=("till",))
+    await run_at_home(anna, "shop", used_by=("till--member-of-home2",))
+    await eventually(
+        lambda: shows(ben, "till", "<member None, service till>"), "the till is let in, as itself"
+    )
+
+    await run_at_home(anna, "shop", raw=True)
+    await eventually(
+        lambda: shows(ben, "shop", "<member None, service None>"), "a raw service is told of nobody"
+    )
+
+    async def any_bytes_arrive() -> bool:
+        return "Bad request syntax ('PING')" in await told(port, "PING\r\n")
+
+    await eventually(any_bytes_arrive, "what is no HTTP reaches a raw service")
