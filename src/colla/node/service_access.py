@@ -47,6 +47,8 @@ from colla.node.runner import Asking, now
 TUNNEL_STREAM = "tunnel"
 UNKNOWN_RTT_S = 0.05
 """What a node without a measured path counts as when the nearest replica is chosen."""
+NEARNESS_KEPT_S = 1.0
+"""Asking a link for its paths is too dear to be done for each replica at each request."""
 
 
 class NodeResolver:
@@ -57,6 +59,7 @@ class NodeResolver:
         self._links = links
         self._asking = asking
         self._questions: dict[ServiceId, asyncio.Future[object]] = {}
+        self._nearness: dict[NodeId, float] = {}
 
     def locate(self, host_name: str) -> Located | None:
         service = self._find(host_name)
@@ -143,8 +146,11 @@ class NodeResolver:
     def _near(self, node: NodeId) -> float:
         if node == self._core().identity.node:
             return 0.0
-        path = self._links.path(node)
-        return path.rtt_ms / 1000 if path is not None else UNKNOWN_RTT_S
+        if node not in self._nearness:
+            path = self._links.path(node)
+            self._nearness[node] = path.rtt_ms / 1000 if path is not None else UNKNOWN_RTT_S
+            asyncio.get_running_loop().call_later(NEARNESS_KEPT_S, self._nearness.pop, node)
+        return self._nearness[node]
 
 
 class NodeTunnels:
