@@ -55,7 +55,7 @@ NEXT_AFTER_S = 1.0
 AGAIN_AFTER_S = 0.25
 
 # A page chooses its method, and might choose one so long that the first piece shows nothing else.
-_MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024}|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
+_MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024,} ?\Z|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
 _COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
 
 
