@@ -85,7 +85,7 @@ def naively_fit(one: Candidate, wanted: SignedSpecification) -> bool:
         wanted.environment in gives.environments,
         wanted.environment in one.environments,
         one.member == wanted.owner or not gives.own_only,
-        gives.members == () or {wanted.owner.hex(), NAMES[wanted.owner]} & set(gives.members),
+        gives.members == () or wanted.owner.hex() in gives.members,
         not {wanted.owner.hex(), NAMES[wanted.owner]} & set(gives.denied_members),
         gives.only_labels == () or set(gives.only_labels) & set(wanted.labels.items()),
         not set(gives.denied_labels) & set(wanted.labels.items()),

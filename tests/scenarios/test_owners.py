@@ -45,7 +45,7 @@ def test_an_owner_refuses_a_member_later(new_scenario):
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
     refusing = next(computer for computer in group.running_on(web) if computer is not group[0])
-    change(refusing, members=(group.owner(refusing).name,))
+    change(refusing, members=(group.owner(refusing).id.hex(),))
     group.until(lambda: refusing not in group.running_on(web), 3.0, "its replica stops at once")
     group.until(lambda: group.running(web) == 3, 15.0, "another takes its place")
     scenario.settle(30.0)

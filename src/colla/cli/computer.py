@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from colla.cli.command import COMPUTER_PANEL, Here, YesOption, command, until, wait_for_end
-from colla.cli.contributing import EVERYBODY, Gives, decide, describe, inspect_computer, warn_of_unbounded
+from colla.cli.contributing import Gives, decide, describe, inspect_computer, warn_of_unbounded
 from colla.cli.output import count_text
 from colla.cli.up import kill
 from colla.client.client import Client
@@ -168,28 +168,25 @@ async def contribute(here: Here, gives: Gives) -> None:
             if here.out.json:
                 here.out.answer(now)
             else:
-                here.out.pairs(describe(now))
+                here.out.pairs(describe(await _with_names(client, now)))
             return
         answer = await client.contribute(decide(gives, now, inspect_computer(here.home)))
-        await _warn_of_strangers(here, client, gives.members or [])
         await warn_of_unbounded(here.out, client, answer.contribution)
+        shown = await _with_names(client, answer.contribution)
     if here.out.json:
         here.out.answer(answer)
         return
-    here.out.pairs(describe(answer.contribution))
+    here.out.pairs(describe(shown))
     if answer.replicas_left:
         running = "1 replica runs" if answer.replicas_left == 1 else f"{answer.replicas_left} replicas run"
         here.out.note(f"{running} here now; what may not stay moves or stops.")
 
 
-async def _warn_of_strangers(here: Here, client: Client, names: list[str]) -> None:
-    """A name that nobody bears is perhaps mistyped, perhaps of somebody who has not joined yet."""
-    if not names:
-        return
-    known = [name for member in await client.members() for name in (member.name, member.id)]
-    for name in names:
-        if name not in (*known, EVERYBODY):
-            here.out.warn(f"There is no member {name!r} in the group now.")
+async def _with_names(client: Client, gives: Contribution) -> Contribution:
+    """With its members as people call them today."""
+    if not (gives.members or gives.denied_members):
+        return gives
+    return gives.calling({member.id: member.name for member in await client.members()})
 
 
 async def drain(

@@ -70,6 +70,16 @@ class Gives:
         str | None,
         typer.Option("--disk", help="Disk for objects and replicas, as 10GB.", rich_help_panel=PANEL),
     ] = None
+    share: Annotated[
+        int | None,
+        typer.Option(
+            "--share",
+            min=1,
+            max=100,
+            help="How many per cent of the cores, memory and disk one other member may take, with whom it invited lately.",
+            rich_help_panel=PANEL,
+        ),
+    ] = None
     environments: Annotated[
         str | None,
         typer.Option(
@@ -229,6 +239,7 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
             ("memory_bytes", _size(gives.memory, "--memory")),
             ("disk_bytes", _size(gives.disk, "--disk")),
             ("environments", _names(gives.environments)),
+            ("share_percent", gives.share),
             ("unsandboxed", gives.unsandboxed),
             ("own_only", gives.own_only),
             ("replicas_max", gives.replicas_max),
@@ -399,6 +410,7 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
         ("cpus", f"{contribution.cpus:g}"),
         ("memory", size_text(contribution.memory_bytes)),
         ("disk", size_text(contribution.disk_bytes)),
+        ("one member's share", f"{contribution.share_percent} %"),
         ("environments", list_text(contribution.environments)),
         ("unsandboxed", "yes, dangerous" if contribution.unsandboxed else "no"),
         ("runs services of", whose),

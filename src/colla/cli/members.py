@@ -250,16 +250,28 @@ async def rename(here: Here, name: MemberArgument, new: NewNameArgument) -> None
     _done(here, answer, f"{name} is called {new} now.")
 
 
-async def remove(here: Here, name: MemberArgument, reason: ReasonOption = "", yes: YesOption = False) -> None:
+async def remove(
+    here: Here,
+    name: MemberArgument,
+    reason: ReasonOption = "",
+    with_invited: Annotated[
+        bool, typer.Option("--with-invited", help="Also all whom it invited, whom those did, and so on.")
+    ] = False,
+    yes: YesOption = False,
+) -> None:
     """Remove a member with all its computers, for good. Only administrators can.
 
     Its computers are cut off at once wherever that is known. What it wrote before stays; what it writes from now on counts
     nowhere. Its services stop unless somebody adopts them. Who was removed by mistake can be invited again, as a new member.
     """
-    here.confirm(f"Remove {name} from the group, for good?", yes)
+    along = ""
+    if with_invited:
+        async with here.client() as client:
+            along = ", ".join(one.name for one in await client.invited_by(name))
+    here.confirm(f"Remove {name}{along and f' and {along}'} from the group, for good?", yes)
     async with here.client() as client:
-        answer = await client.remove_member(name, reason)
-    _done(here, answer, f"{name} does not belong to the group any more.")
+        answer = await client.remove_member(name, reason, with_invited=with_invited)
+    _done(here, answer, f"{name} does not belong to the group any more{along and f', nor {along}'}.")
 
 
 async def rename_node(here: Here, name: ComputerArgument, new: NewNameArgument) -> None:
@@ -394,7 +406,11 @@ def add(app: typer.Typer, group: typer.Typer) -> None:
     app.add_typer(node_app, name="node", rich_help_panel=GROUP_PANEL)
     command(member_app, GROUP_PANEL, examples=("colla member role ben administrator",))(role)
     command(member_app, GROUP_PANEL, examples=("colla member rename ben benjamin",))(rename)
-    command(member_app, GROUP_PANEL, examples=("colla member remove ben --reason 'moved away'",))(remove)
+    command(
+        member_app,
+        GROUP_PANEL,
+        examples=("colla member remove ben --reason 'moved away'", "colla member remove otto --with-invited"),
+    )(remove)
     command(node_app, GROUP_PANEL, name="rename", examples=("colla node rename laptop attic",))(rename_node)
     command(
         node_app,

@@ -161,10 +161,16 @@ class Client:
         path = f"members/{_quoted(member)}/name"
         return await self._call("POST", path, types.ChangedAnswer, types.NameRequest(name))
 
-    async def remove_member(self, member: str, reason: str = "") -> types.ChangedAnswer:
-        """Remove a member for good. Raises `CollaError` (`not_allowed`, `last_administrator`…)."""
-        path = f"members/{_quoted(member)}"
-        return await self._call("DELETE", path, types.ChangedAnswer, query={"reason": reason})
+    async def invited_by(self, member: str) -> tuple[types.MemberReport, ...]:
+        """Whom a member invited, whom those did, and so on. Raises `CollaError` (`not_found`)."""
+        return await self._call("GET", f"members/{_quoted(member)}/invited", tuple[types.MemberReport, ...])
+
+    async def remove_member(
+        self, member: str, reason: str = "", *, with_invited: bool = False
+    ) -> types.ChangedAnswer:
+        """Remove a member for good, perhaps with all `invited_by` it. Raises `CollaError` (`not_allowed`, `last_administrator`…)."""
+        query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
+        return await self._call("DELETE", f"members/{_quoted(member)}", types.ChangedAnswer, query=query)
 
     async def rename_computer(self, computer: str, name: str) -> types.ChangedAnswer:
         """Call a computer otherwise. Raises `CollaError` (`not_allowed`, `bad_name`, `name_taken`…)."""

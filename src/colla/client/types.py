@@ -396,6 +396,12 @@ class ReasonRequest(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
+class RemovalRequest(ReasonRequest, frozen=True):
+    """Why; and whether all go too whom the member invited, whom those did, and so on."""
+
+    with_invited: bool = False
+
+
 class OwnerRequest(msgspec.Struct, frozen=True):
     """Give a service to a member, by name; empty: to oneself."""
 

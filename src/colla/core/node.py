@@ -52,12 +52,12 @@ from colla.core.contract.time import Instant, Rhythm
 from colla.core.contract.views import Identity
 from colla.core.members.admission import ADMISSION_MESSAGES, Admission
 from colla.core.members.facts import check_record
-from colla.core.members.membership import Administering, Membership
+from colla.core.members.membership import Administering, Membership, Newcomers
 from colla.core.members.requests import MemberRequests
 from colla.core.members.tickets import contacts
 from colla.core.objects.copies import CopyCounting, CopyPlacing, Holdings, Upkeep
 from colla.core.objects.names import Names, register_names
-from colla.core.objects.repository import References, RepositoryAgent
+from colla.core.objects.repository import DiskShares, References, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
 from colla.core.presence.last_seen import GroupAgent
 from colla.core.presence.messages import PRESENCE_MESSAGES
@@ -207,16 +207,18 @@ class Core:
         setting, config, outbox, writes = self.setting, self.config, self.outbox, self.writes
         self.keyring = keyring = Keyring(setting)
         references = References(self.book, self.membership, self.catalogue, self.names)
+        shares = DiskShares(setting, references, holdings)
+        self.newcomers = Newcomers(setting, self.membership, self.book)
         placing = CopyPlacing(config.copies, outbox, self.presence.is_present, setting.name)
         counting = CopyCounting(setting.me, config.copies, outbox, holdings, setting.repositories_for)
         upkeep = Upkeep(config.copies, outbox, holdings)
         meetings = Meetings(setting, self.book, self.sessions, writes)
         self.meetings = meetings
         self.user = UserAgent(setting)
-        self.executor = Executor(setting, holdings, keyring)
+        self.executor = Executor(setting, shares, keyring)
         self.dispatcher = Dispatcher(setting)
-        self.repository = RepositoryAgent(setting, references, holdings, placing, counting, upkeep)
-        self.objects = ObjectRequests(setting, holdings, self.names, placing, counting, writes)
+        self.repository = RepositoryAgent(setting, references, holdings, placing, counting, upkeep, shares)
+        self.objects = ObjectRequests(setting, holdings, self.names, placing, counting, writes, shares)
         self.group = GroupAgent(setting)
         self.administration = MemberRequests(
             setting, self.membership, self.admission, self.administering, self.book, writes, self.presence
@@ -227,6 +229,7 @@ class Core:
         self.rooms = (
             holdings,
             self.membership,
+            self.newcomers,
             self.admission,
             self.presence,
             self.introductions,
@@ -249,6 +252,7 @@ class Core:
                 (self.dispatcher.master_of, self.executor.master_of),
                 self.user.look_for_master,
             ),
+            shares,
             self.repository,
             self.repository.keeping,
             self.group,
@@ -291,6 +295,7 @@ class Core:
     def start(self, now: Instant) -> list[Effect]:
         """Begin. To be called once, before any step."""
         self.own.role = self.membership.role_of(self.identity.node)
+        self.newcomers.look(now)
         self.meetings.start(now)
         self._conclude(self.presence.start(now), now)
         self.executor.start(now)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId
+from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
 REPLICAS_GIVEN_MAX = 4096
@@ -36,7 +37,7 @@ class Contribution(msgspec.Struct, frozen=True):
     """What one node offers. The default gives nothing but the member's own door to the group.
 
     `cpus` in cores, `memory_bytes`, `disk_bytes`: what replicas and objects together may use. `environments`
-    names the kinds of execution environment that may run. `members` lists (as hex ids or member names) whose
+    names the kinds of execution environment that may run. `members` lists (by their ids, in hexadecimal digits) whose
     services may run here, an empty tuple meaning everybody's; `own_only` restricts to the owner's services.
     `unsandboxed` lets the process environment run without a sandbox. `relay` is the URL of the relay that this
     node runs. `address` tells where others reach this computer, as `example.org` or `203.0.113.7:4242`, where it
@@ -46,6 +47,7 @@ class Contribution(msgspec.Struct, frozen=True):
     ask for one of them. `strangers` is the weakest isolation (of `ISOLATIONS`) for services of others than the owner and
     `members`; empty: any. `outgoing` lets services reach the Internet that ask for it; unset, as it was before there was such
     a thing, is no. `exec` lets those who may change a service run commands beside its replicas; unset is no, too.
+    `share_percent` of the cores, the memory, the disk and the replicas may be taken by any one other member.
     """
 
     agents: tuple[AgentKind, ...] = (AgentKind.USER,)
@@ -69,6 +71,34 @@ class Contribution(msgspec.Struct, frozen=True):
     strangers: str = ""
     outgoing: bool | msgspec.UnsetType = msgspec.UNSET
     exec: bool | msgspec.UnsetType = msgspec.UNSET
+    share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
+
+    @property
+    def share(self) -> Contribution | None:
+        """What of it one other member may take; None where that is all."""
+        percent = self.share_percent
+        if percent == 100:
+            return None
+        return msgspec.structs.replace(
+            self,
+            cpus=self.cpus * percent / 100,
+            memory_bytes=self.memory_bytes * percent // 100,
+            disk_bytes=self.disk_bytes * percent // 100,
+            replicas_max=max(1, self.replicas_max * percent // 100),
+        )
+
+    def calling(self, called: Mapping[str, str]) -> Contribution:
+        """The same with its members called otherwise: by ids to be kept, by names to be shown."""
+        return msgspec.structs.replace(
+            self,
+            members=tuple(called.get(one, one) for one in self.members),
+            denied_members=tuple(called.get(one, one) for one in self.denied_members),
+        )
+
+    @property
+    def mere_names(self) -> list[str]:
+        """Those of its members that are no ids: no name is as long as one."""
+        return [one for one in (*self.members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
 
     @property
     def lets_out(self) -> bool:
@@ -133,14 +163,14 @@ def refuses(
     The same for the executor that enforces it and for the dispatcher that wants to know beforehand. A stranger is any member
     whom the owner did not name in `members`, except the owner.
 
-    `owner_name` is how people call the service's owner; members are named by it or by their id. `isolation` is that of
-    the service's environment there, or None where it is not known.
+    `owner_name` is how people call the service's owner; a name can change hands, so it may deny, but only an id allows.
+    `isolation` is that of the service's environment there, or None where it is not known.
     """
     own = specification.owner == owner
     names = (specification.owner.hex(), owner_name)
     if gives.own_only and not own:
         return Refused("own_only", "the owner runs only own services")
-    named = any(name in gives.members for name in names)
+    named = specification.owner.hex() in gives.members
     if gives.members and not named:
         return Refused("member_not_allowed", "the owner does not run this member's services")
     if any(name in gives.denied_members for name in names):

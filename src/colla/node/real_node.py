@@ -79,6 +79,9 @@ ADDRESS_CHECK_S = 5.0
 DISCOVERY_CHECK_S = 30.0
 CONTACT_S = 10.0
 ROOM_CHECK_S = 2.0
+NAMES_LOOK_S = 0.5
+NAMES_WAIT_S = 60.0
+"""By then a computer that started has heard of all members."""
 RESEAL_EVERY_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
 LEAVE_WAIT_S = 30.0
@@ -247,6 +250,7 @@ class Node:
             await self.gateway.open_own(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(gives.gateway)
             await self.relaying.start(gives.relay)
+            spawn(self._settle_names())
             await self.api.start()
             if settings.ticket:
                 spawn(self.joining.run(lambda: self.core.joined))
@@ -300,6 +304,11 @@ class Node:
 
         Raises `CollaError` (`bad_contribution`, `bad_gateway`, `port_in_use`, `disk_full`), and then nothing has changed.
         """
+        contribution = self._with_ids(contribution)
+        for name in contribution.mere_names:
+            if name not in self.settings.now.contribution.mere_names:
+                hint = "`colla members` lists them; name others when they have joined."
+                raise CollaError("bad_contribution", f"There is no member called {name!r}.", hint)
         check_contribution(contribution)
         self.programs.check_given(contribution)
         await self.gateway.contribute(contribution.gateway)
@@ -310,6 +319,26 @@ class Node:
         answer: Contributed = await self.asking.ask(Contribute(contribution))
         await self.replicas.set_kinds(contribution.environments)
         return answer
+
+    def _with_ids(self, contribution: Contribution) -> Contribution:
+        return contribution.calling({one.name: one.id.hex() for one in self.core.membership.members()})
+
+    async def _settle_names(self) -> None:
+        """Members that the settings call by name (they were edited, or made before joining) become ids, once they are known."""
+        waited_s = 0.0
+        while (gives := self.settings.now.contribution).mere_names:
+            try:
+                if self._with_ids(gives) != gives:
+                    await self.contribute(gives)
+                elif waited_s >= NAMES_WAIT_S:
+                    hint = "Say anew whom you mean: `colla contribute --for`, `--not-for`."
+                    raise CollaError("bad_contribution", "Nobody is called so.", hint)
+            except CollaError as error:
+                text = f"The settings name {', '.join(gives.mere_names)}. {error}"
+                self.notices.tell(Notice("member_unknown", text))
+                return
+            await asyncio.sleep(NAMES_LOOK_S)
+            waited_s += NAMES_LOOK_S if self.core.joined else 0.0
 
     async def leave(self, *, at_once: bool = False, anyway: bool = False) -> None:
         """Let the replicas move to other computers (for a while, or not), tell the group, then stop.

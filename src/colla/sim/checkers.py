@@ -432,7 +432,7 @@ def refusal_of(
     if gives.own_only and specification.owner != owner:
         return "it runs only its owner's services"
     allowed = (specification.owner.hex(), names.get(specification.owner, ""))
-    if gives.members and not any(member in gives.members for member in allowed):
+    if gives.members and specification.owner.hex() not in gives.members:
         return "it does not run this member's services"
     if any(member in gives.denied_members for member in allowed):
         return "it refuses this member's services"

@@ -160,7 +160,8 @@ def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
 
 
 def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> None:
-    node.answer("POST contribute", types.ContributeAnswer(GIVES_NOTHING, 2))
+    for_ana = msgspec.structs.replace(GIVES_NOTHING, members=("ab" * 32,))
+    node.answer("POST contribute", types.ContributeAnswer(for_ana, 2))
     assert "agents\tuser" in colla("contribute").stdout
     assert not node.bodies("POST contribute")
     node.answer("GET members", (types.MemberReport("ab" * 32, "ana", "member", (), True),))
@@ -168,7 +169,7 @@ def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> 
         "contribute", "--cpus", "0.5", "--for", "ana", "--for", "nobody\x1b[31m", "--label", "site=home"
     )
     assert result.exit_code == 0 and "2 replicas run here now" in result.stderr
-    assert "no member" in result.stderr and "\x1b" not in result.stderr and "'ana'" not in result.stderr
+    assert "runs services of\tana" in result.stdout
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]
     assert (sent["cpus"], sent["members"], sent["labels"]) == (

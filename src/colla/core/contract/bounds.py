@@ -92,6 +92,10 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     """Of one service or one name: six keys, and as much again where a disk came back."""
     member_bytes: int = 128 * 1024 * 1024
     """Of all computers of one member together, in all topics."""
+    newcomer_s: float = 30 * 24 * 3600.0
+    """So long what a new member takes counts to who invited it."""
+    arrival_doubt_s: float = 3600.0
+    """Who is first heard of so much later than it is said to have come is new from then on."""
     receipts_body_bytes: int = 8 * 1024
     events_body_bytes: int = 24 * 1024
     group_events_body_bytes: int = 24 * 1024

@@ -157,6 +157,11 @@ class Setting:
         present = self.presence.carrying(AgentKind.REPOSITORY)
         return nearest_spread(object_id, present, self.membership.owner_of)
 
+    def sharer(self, member: MemberId) -> MemberId | None:
+        """Whose share of this computer the member takes from; None for its owner, whom no share bounds."""
+        owner = self.membership.owner_of(self.me)
+        return None if member == owner else self.membership.counts_to(member, owner)
+
     def start_of(self, node: NodeId) -> int:
         """The node's start number, as it announced itself last; 0 for unknown."""
         entry = self.presence.entry(node)

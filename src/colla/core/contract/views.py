@@ -83,6 +83,9 @@ class MembershipView(Protocol):
     def heads(self) -> tuple[bytes, ...]:
         """The digests of the newest acts known here: removals, retirements, roles, revocations."""
 
+    def counts_to(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
+        """To whose share it counts what the member takes: while it is new to its inviter's, unless that is `trusted`."""
+
     def writer(self, record: Record) -> Writer | None:
         """Whose word a record is, in any topic; None when it does not count: its author never belonged, or did not
         any more when it wrote it, as far as whoever removed it had seen.

@@ -6,12 +6,15 @@ is repeated whenever the set of records changed (`refresh`), and is a pure funct
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeAlias
 
-from colla.core.contract.events import Conclusion, MembershipChanged, RecordsChanged
+from colla.core.contract.effects import StoreCell
+from colla.core.contract.events import Conclusion, MembershipChanged, RecordsChanged, RoundBegan
 from colla.core.contract.hearing import hears
 from colla.core.contract.roles import Right, Role
+from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.contract.views import Election, MemberInfo, NodeInfo, RecordChange, Writer
 from colla.core.members.facts import (
@@ -19,6 +22,7 @@ from colla.core.members.facts import (
     KEPT_MAX,
     LOGS_NAMED_MAX,
     REASON_CHARS_MAX,
+    Admitted,
     Appointed,
     Fact,
     Heads,
@@ -33,12 +37,13 @@ from colla.core.members.facts import (
     read_fact,
 )
 from colla.core.members.resolution import Former, Roster, TicketStanding, proof, resolve
-from colla.core.records.book import NO_QUARANTINE, Quarantine
+from colla.core.records.book import NO_QUARANTINE, Quarantine, RecordBook
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest
 from colla.model.record import TOPIC_MEMBERSHIP, Log, Record
 
 FINGERPRINT_BYTES = 8
+HEARD_CELL_PREFIX = "first-heard/"
 ROSTERS_MAX = 64
 """Of those that simulated nodes share; then all are forgotten at once."""
 
@@ -65,6 +70,8 @@ class Membership:
         self._nodes: tuple[NodeInfo, ...] = ()
         self._members: tuple[MemberInfo, ...] = ()
         self._unsettled: dict[NodeId, tuple[tuple[TicketKey, NodeId], ...]] = {}
+        self.newcomers: dict[MemberId, MemberId] = {}
+        """Who invited each of those that are new. Written by `Newcomers`."""
         self.refresh()
 
     @hears(RecordsChanged)
@@ -171,9 +178,62 @@ class Membership:
         return tuple(roles.nodes_of(member)) if roles.knows(member) else ()
 
     def nodes_beside(self, node: NodeId) -> tuple[NodeId, ...]:
-        """All nodes that are or ever were of the same member, this one included, also when it belongs to nobody."""
+        """All nodes whose records fill the same allowance as this one's, itself included: all that ever were its member's.
+
+        The newcomers who count to one member have one allowance together, beside that member's own: so they cannot silence
+        their inviter. Administrators, and whom those invited, have their own; who is removed makes room for the others.
+        """
         belonging = self._roster.roles.first_belonging(node)
-        return (node,) if belonging is None else self.nodes_of(belonging[1])
+        if belonging is None:
+            return (node,)
+        member = belonging[1]
+        trusted = [one.id for one in self._members if one.may(Right.ADMINISTER)]
+        inviter = self.counts_to(member, *trusted)
+        if member in (inviter, *trusted):
+            return self.nodes_of(member)
+        removed = {one for one, former in self._roster.former_members.items() if former.code == "removed"}
+        beside = [one for one in self.newcomers if one != inviter and (one == member or one not in removed)]
+        return tuple(
+            each for one in beside if self.counts_to(one, *trusted) == inviter for each in self.nodes_of(one)
+        )
+
+    # Who invited whom.
+
+    def arrivals(self) -> dict[MemberId, tuple[MemberId, float]]:
+        """Of all who ever were invited: by whom, and when they are said to have come (Unix time)."""
+        roles = self._roster.roles
+        return {
+            member: (roles.grounds[belonging].parents[0][1], self.admitted_s(belonging[0]))
+            for member in (*self._roster.members, *self._roster.former_members)
+            for belonging in roles.came_with(member)
+            if roles.grounds[belonging].parents
+        }
+
+    def admitted_s(self, node: NodeId) -> float:
+        """When the node is said to have come (Unix time); infinite for one that never did."""
+        belonging = self._roster.roles.first_belonging(node)
+        if belonging is None:
+            return math.inf
+        fact = self._roster.roles.grounds[belonging].facts[-1]
+        return fact.body.admitted_s if isinstance(fact.body, Admitted) else fact.record.stamp.wall_ms / 1000
+
+    def counts_to(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
+        passed = {member, *trusted}
+        while (inviter := self.newcomers.get(member, member)) not in passed:
+            member = inviter
+            passed.add(member)
+        return member
+
+    def invited_by(self, member: MemberId, but: MemberId) -> list[MemberId]:
+        """The members whom it invited, whom those did, and so on, also through former ones; not `but`, nor through it."""
+        invited: dict[MemberId, list[MemberId]] = {}
+        for one, (inviter, _) in self.arrivals().items():
+            if one not in (member, but):
+                invited.setdefault(inviter, []).append(one)
+        found = invited.pop(member, [])
+        for one in found:
+            found += invited.pop(one, [])
+        return [one for one in found if one in self._roster.members]
 
     # For who writes membership records.
 
@@ -301,6 +361,48 @@ class Membership:
 def _essence(roster: Roster) -> tuple[object, ...]:
     """What others look at: when it changes they have to look again."""
     return (roster.nodes, roster.members, roster.former_nodes, roster.former_members, roster.valid_acts)
+
+
+class Newcomers:
+    """Knows who is new, and so counts to who invited it: else anybody could invite himself for share after share.
+
+    When somebody came is the word of the computer that let them in, which may lie. So a computer that has belonged for a while, and
+    first hears of a member long after that time, notes on its disk when it did, and counts from there.
+    """
+
+    def __init__(self, setting: Setting, membership: Membership, book: RecordBook) -> None:
+        self._setting = setting
+        self._config = setting.config.quotas
+        self._membership = membership
+        self._book = book
+        self._since_s = {member: at_s for member, (_, at_s) in membership.arrivals().items()}
+        for member in self._since_s:
+            if heard := setting.durable.cells.get(HEARD_CELL_PREFIX + member.hex()):
+                self._since_s[member] = int.from_bytes(heard)
+        self._next_s = 0.0
+
+    @hears(RoundBegan)
+    def round_began(self, now: Instant) -> None:
+        """Somebody may be new no more."""
+        if now.wall_s >= self._next_s:
+            self.look(now)
+
+    @hears(MembershipChanged)
+    def look(self, now: Instant) -> None:
+        """Find out who is new."""
+        long_ago_s = now.wall_s - self._config.arrival_doubt_s
+        settled = self._membership.admitted_s(self._setting.me) < long_ago_s
+        self._membership.newcomers, self._next_s = {}, math.inf
+        for member, (inviter, at_s) in self._membership.arrivals().items():
+            if member not in self._since_s and settled and at_s < long_ago_s:
+                heard_s = self._since_s[member] = max(0, int(now.wall_s))
+                self._setting.outbox.persist(StoreCell(HEARD_CELL_PREFIX + member.hex(), heard_s.to_bytes(8)))
+            until_s = self._since_s.setdefault(member, at_s) + self._config.newcomer_s
+            # `not >=` holds also for what is no number.
+            if not now.wall_s >= until_s:
+                self._membership.newcomers[member] = inviter
+                self._next_s = min(self._next_s, until_s)
+        self._book.weigh_anew()
 
 
 Seen: TypeAlias = Callable[[Sequence[NodeId]], Sequence[tuple[bytes, int]]]

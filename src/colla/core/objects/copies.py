@@ -28,7 +28,7 @@ from colla.core.contract.hearing import hears
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresenceChange
-from colla.model.ids import NodeId, ObjectId, short
+from colla.model.ids import NodeId, ObjectId, ServiceId, short
 
 PLACINGS_MAX = 256
 REASONS_MAX = 8
@@ -42,13 +42,14 @@ Holders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 
 class KeepCopy(Message, frozen=True, tag="keep?"):
     """Hold a copy of this object; `holders` have it. Answered by `CopyAnswer` with the same nonce once the copy
-    is durable, or refused.
+    is durable, or refused. `service`: whose program wrote it.
     """
 
     object: ObjectId
     size_bytes: int
     holders: tuple[NodeId, ...]
     nonce: int
+    service: ServiceId | None = None
 
 
 class CopyAnswer(Message, frozen=True, tag="keep!"):
@@ -132,6 +133,10 @@ class Holdings:
     def bytes_given(self) -> int:
         """What the objects take of what the owner gives (shared chunks count once per object: an upper bound)."""
         return sum(size for held, size in self._sizes.items() if held not in self._own)
+
+    def given(self) -> dict[ObjectId, int]:
+        """The objects that take of what the owner gives, with their sizes."""
+        return {held: size for held, size in self._sizes.items() if held not in self._own}
 
     def claim(self, object_id: ObjectId, given_bytes: int) -> bool:
         """Let a held object count as kept for the group, if that fits `given_bytes`; whether it does."""
@@ -236,6 +241,7 @@ class CopyPlacing:
         sources: tuple[NodeId, ...],
         then: Callable[[CopiesPlaced], None],
         now: Instant,
+        service: ServiceId | None = None,
     ) -> None:
         """Place copies until `wanted` nodes hold one. `kept` hold one already; `candidates` are asked in order.
 
@@ -246,6 +252,7 @@ class CopyPlacing:
         if len(self._open) >= PLACINGS_MAX:
             then(CopiesPlaced(object_id, tuple(kept), wanted, ("too many placings are open",)))
             return
+        placing.service = service
         self._open[nonce] = placing
         self._advance(nonce, now)
 
@@ -343,7 +350,7 @@ class CopyPlacing:
     def _ask(self, node: NodeId, nonce: int, placing: _Placing) -> None:
         """Asking twice changes nothing there."""
         sources = tuple(dict.fromkeys((*placing.sources, *placing.kept)))
-        self._outbox.send(node, KeepCopy(placing.object, placing.size_bytes, sources, nonce))
+        self._outbox.send(node, KeepCopy(placing.object, placing.size_bytes, sources, nonce, placing.service))
 
     def _arm(self, nonce: int, placing: _Placing, now: Instant) -> None:
         """Wake when somebody may have to be asked again."""
@@ -382,6 +389,7 @@ class _Placing(msgspec.Struct):
     reasons: list[str]
     then: Callable[[CopiesPlaced], None]
     round: int = 0
+    service: ServiceId | None = None
     gone: list[NodeId] = []
     """Those who were asked or held a copy, and are not here now."""
 
@@ -609,7 +617,7 @@ class CopyRepair:
             else, for `remake_after_s` without break -> remade, not faster than `remake_bytes_s`
         I need not hold it, all who should do:
             for `surplus_kept_s` without a break     -> my copy goes
-        More is here than the owner gives (any more):
+        More is here than the owner gives (any more), to all or to its member:
             two who are ranked before me hold it,
             or `copies` others                       -> my copy goes at once
             else                                     -> a copy is made elsewhere at once
@@ -662,7 +670,7 @@ class CopyRepair:
         to_heal = []
         excess_bytes = self._excess_bytes()
         for one in sorted(counted, key=lambda one: (len(one.holders), one.object)):
-            if excess_bytes > 0 and not one.in_use and self._holdings.holds(one.object):
+            if (excess_bytes > 0 or one.beyond_share) and not one.in_use and self._holdings.holds(one.object):
                 excess_bytes -= one.size_bytes
                 self._move_away(one, now)
                 continue
@@ -767,6 +775,7 @@ class Counted(msgspec.Struct, frozen=True):
     ranked: tuple[NodeId, ...]
     holders: tuple[NodeId, ...]
     in_use: bool
+    beyond_share: bool = False
 
 
 class Upkeep:

@@ -115,6 +115,11 @@ class Names:
                     found[version.named.object] = version.named.stored_bytes
         return found
 
+    def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
+        """The same objects, each with the member whose it is."""
+        for entry in self._entries.values():
+            yield from ((one.object, one.member) for one in (entry.current, *entry.conflicts) if one.named)
+
     # Keeping up to date.
 
     @hears(RecordsChanged)

@@ -10,14 +10,17 @@ of them lost it) is offered to them by whoever still has it.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
+from colla.core.contract.effects import ForgetObject
 from colla.core.contract.events import (
     CatalogueChanged,
     ContributionChanged,
     NamesChanged,
     ObjectDamaged,
+    ObjectFetched,
     PresenceChanged,
     Resumed,
     RoundBegan,
@@ -44,8 +47,9 @@ from colla.core.objects.copies import (
 from colla.core.objects.names import Names
 from colla.core.services.catalogue import KIND_SPEC, authorised, decode_spec
 from colla.model.contribution import AgentKind
-from colla.model.ids import NodeId, ObjectId
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP, Key
+from colla.model.service import SignedSpecification
 
 
 class RepositoryAgent:
@@ -59,7 +63,9 @@ class RepositoryAgent:
         placing: CopyPlacing,
         counting: CopyCounting,
         upkeep: Upkeep,
+        shares: DiskShares,
     ) -> None:
+        self._shares = shares
         self._setting = setting
         self._config = setting.config.copies
         self._references = references
@@ -78,6 +84,7 @@ class RepositoryAgent:
     def look_after(self, now: Instant) -> None:
         """Forget what nothing refers to, neither in the group nor at work here."""
         at_work = (*self._placing.objects(), *self.keeping.wanted())
+        self._shares.tidy(self.keeping.wanted())
         self._upkeep.look((*self._references.objects(), *at_work), now)
 
     @hears(Resumed, PresenceChanged, CatalogueChanged, ContributionChanged, NamesChanged)
@@ -90,11 +97,15 @@ class RepositoryAgent:
         """Somebody wants a copy here."""
         self._upkeep.touch(ask.object, now)
         carries = self._setting.own.contribution.carries(AgentKind.REPOSITORY)
-        if carries or self._holdings.holds(ask.object):
-            self.keeping.asked(peer, ask, now)
-        else:
+        if not (carries or self._holdings.holds(ask.object)):
             why = "this computer's owner keeps no objects for others"
-            self._setting.outbox.send(peer, CopyAnswer(ask.object, ask.nonce, False, why))
+        elif not self._shares.grant(peer, ask.object, ask.size_bytes, ask.service):
+            why = "it is beyond one member's share of this computer's disk"
+        else:
+            self.keeping.asked(peer, ask, now)
+            self._shares.tidy(self.keeping.wanted())
+            return
+        self._setting.outbox.send(peer, CopyAnswer(ask.object, ask.nonce, False, why))
 
     @hears(CopyQuery)
     def count_here(self, peer: NodeId, query: CopyQuery, now: Instant) -> None:
@@ -148,8 +159,9 @@ class RepositoryAgent:
             return
         services = self._references.of_services()
         sizes = self._references.objects()
+        beyond = self._shares.beyond()
         judged = [
-            Counted(one, sizes[one], tuple(self._counting.ranked(one)), nodes, one in services)
+            Counted(one, sizes[one], tuple(self._counting.ranked(one)), nodes, one in services, one in beyond)
             for one, nodes in holders.items()
             if one in sizes
         ]
@@ -192,16 +204,104 @@ class References:
         return self._of_services
 
     def _look(self) -> dict[ObjectId, int]:
-        found: dict[ObjectId, int] = {}
+        return {one.object: one.object_bytes for one in self._specifications()}
+
+    def _specifications(self) -> Iterator[SignedSpecification]:
         for service in self._catalogue.services():
             versions = self._records.versions(TOPIC_CATALOGUE, Key(KIND_SPEC, service.id))
             changing = (service.specification.owner, service.owner, *service.delegates)
             for record in authorised(self._membership, versions, *changing):
-                older = decode_spec(record.body).specification
-                found[older.object] = older.object_bytes
-            found[service.specification.object] = service.specification.object_bytes
-        return found
+                yield decode_spec(record.body).specification
+            yield service.specification
+
+    def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
+        """Each object with each member for whom it is kept."""
+        yield from ((one.object, one.owner) for one in self._specifications())
+        yield from self._names.members()
 
     def objects(self) -> dict[ObjectId, int]:
         """All of them, with their sizes in bytes."""
         return self._names.referenced() | self.of_services()
+
+
+class DiskShares:
+    """Holds each member to its share of the disk that the owner gives. Implements `replicas.ObjectsHere`.
+
+    An object counts to every member who refers to it, and may be here while one of them has room. Until somebody does, it
+    counts to who asked for it. What is here counts with its true size, whatever was told.
+    """
+
+    def __init__(self, setting: Setting, references: References, holdings: Holdings) -> None:
+        self._setting = setting
+        self._references = references
+        self._holdings = holdings
+        self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
+        """For whom each object was asked, and its size as told; of those that are here or on their way."""
+
+    def holds(self, wanted: ObjectId) -> bool:
+        return self._holdings.holds(wanted)
+
+    def bytes_given(self) -> int:
+        return self._holdings.bytes_given()
+
+    def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool:
+        """Whether there is room for this object beside all others; `member` wants it."""
+        share = self._setting.own.contribution.share
+        if share is None:
+            return True
+        sharers = self._sharers()
+        sizes = {one: size for one, (_, size) in self._granted.items()} | self._holdings.given()
+        sizes.pop(wanted, None)
+        room = share.disk_bytes - size_bytes
+        return any(
+            sharer is None
+            or sum(size for one, size in sizes.items() if sharer in sharers.get(one, ())) <= room
+            for sharer in sharers.get(wanted, [self._setting.sharer(member)])
+        )
+
+    def grant(self, asker: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
+        """Whether a copy fits that a node asks for, for its member or a service that it may run; then it counts."""
+        if self._setting.own.contribution.share is None:
+            return True
+        known = self._setting.catalogue.service(service) if service is not None else None
+        member = self._setting.membership.owner_of(asker)
+        if known is not None and known.entrusted_to(asker, member):
+            member = known.specification.owner
+        if member is None or size_bytes < 0 or not self.fits(wanted, size_bytes, member):
+            return False
+        self._granted.setdefault(wanted, (member, size_bytes))
+        return True
+
+    @hears(ObjectFetched)
+    def fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+        """What is larger than was told, and too large, goes at once."""
+        if object_id in self._granted:
+            member, told_bytes = self._granted[object_id]
+            if size_bytes > told_bytes and not self.fits(object_id, size_bytes, member):
+                self._setting.outbox.put(ForgetObject(self._setting.outbox.new_id(), object_id))
+
+    def tidy(self, coming: Collection[ObjectId]) -> None:
+        """What is neither here nor on its way takes nobody's room."""
+        self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in coming}
+
+    def beyond(self) -> dict[ObjectId, None]:
+        """What is here and should move away, since shares have become smaller."""
+        share = self._setting.own.contribution.share
+        if share is None:
+            return {}
+        sharers = self._sharers()
+        taken: dict[MemberId | None, int] = {}
+        found: dict[ObjectId, None] = {}
+        for held, size in self._holdings.given().items():
+            after = {one: taken.get(one, 0) + size for one in sharers.get(held, [None])}
+            if None in after or min(after.values()) <= share.disk_bytes:
+                taken |= after
+            else:
+                found[held] = None
+        return found
+
+    def _sharers(self) -> dict[ObjectId, list[MemberId | None]]:
+        found: dict[ObjectId, list[MemberId | None]] = {}
+        for object_id, member in self._references.members():
+            found.setdefault(object_id, []).append(self._setting.sharer(member))
+        return {one: [self._setting.sharer(member)] for one, (member, _) in self._granted.items()} | found

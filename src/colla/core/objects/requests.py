@@ -26,10 +26,11 @@ from colla.core.objects.copies import (
     PlacingProgress,
 )
 from colla.core.objects.names import Named, Names
+from colla.core.objects.repository import DiskShares
 from colla.core.records.spreading import Writes
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId
+from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.record import TOPIC_OBJECTS, Key
 
 
@@ -38,6 +39,8 @@ class PlaceObject(Request, frozen=True):
 
     object: ObjectId
     size_bytes: int
+    service: ServiceId | None = None
+    """Whose program wrote it."""
 
 
 class ObjectPlaced(msgspec.Struct, frozen=True):
@@ -103,7 +106,9 @@ class ObjectRequests:
         placing: CopyPlacing,
         counting: CopyCounting,
         writes: Writes,
+        shares: DiskShares,
     ) -> None:
+        self._shares = shares
         self._holdings = holdings
         self._setting = setting
         self._config = setting.config.copies
@@ -165,10 +170,14 @@ class ObjectRequests:
             request.objects, lambda holders, now: self._answer(request_id, CopiesFound(holders)), now
         )
 
-    def _keeps_here(self, object_id: ObjectId) -> bool:
+    def _keeps_here(self, request: PlaceObject) -> bool:
         """Whether the group may count on the copy here: if it does not fit what the owner gives, it is on its way only."""
         gives = self._setting.own.contribution
-        return gives.carries(AgentKind.REPOSITORY) and self._holdings.claim(object_id, gives.disk_bytes)
+        return (
+            gives.carries(AgentKind.REPOSITORY)
+            and self._shares.grant(self._setting.me, request.object, request.size_bytes, request.service)
+            and self._holdings.claim(request.object, gives.disk_bytes)
+        )
 
     def _write(self, request_id: int, path: str, items: Sequence[tuple[Key, bytes]], now: Instant) -> None:
         self._writes.answer(request_id, TOPIC_OBJECTS, items, lambda copies: ObjectNamed(path, copies), now)
@@ -182,15 +191,17 @@ class ObjectRequests:
         me = self._setting.me
         ranked = self._counting.ranked(request.object)
         wanted = min(self._config.copies, len(ranked))
-        kept = [me] if me in ranked[:wanted] and self._keeps_here(request.object) else []
+        kept = [me] if me in ranked[:wanted] and self._keeps_here(request) else []
         candidates = [node for node in ranked if node not in kept and node != me]
-        then = partial(self._placed, request_id)
-        self._placing.begin(request.object, request.size_bytes, wanted, candidates, kept, (me,), then, now)
+        then = partial(self._placed, request_id, request)
+        self._placing.begin(
+            request.object, request.size_bytes, wanted, candidates, kept, (me,), then, now, request.service
+        )
 
-    def _placed(self, request_id: int, placed: CopiesPlaced) -> None:
+    def _placed(self, request_id: int, request: PlaceObject, placed: CopiesPlaced) -> None:
         holders = placed.holders
         me = self._setting.me
-        if len(holders) < placed.wanted and me not in holders and self._keeps_here(placed.object):
+        if len(holders) < placed.wanted and me not in holders and self._keeps_here(request):
             # Others were nearer but could not: the copy from which all came is one as well.
             holders = (*holders, me)
         self._answer(request_id, ObjectPlaced(len(holders), placed.wanted, placed.reasons, holders))

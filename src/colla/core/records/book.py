@@ -167,6 +167,10 @@ class RecordBook:
         """From now on, of the nodes that belong to one member no more is held than that, all together."""
         self._allowances.bound_members(nodes_of_member, bytes_max)
 
+    def weigh_anew(self) -> None:
+        """Who fills an allowance together with whom has changed: there may be room again for who had none."""
+        self._full.clear()
+
     def opened(self, topics: Sequence[str] | None = None) -> None:
         """A session over these topics (None: all) is complete, or nobody was there in time: writing is allowed."""
         for topic in self._topics if topics is None else topics:

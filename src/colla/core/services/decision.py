@@ -205,7 +205,7 @@ class Verdict(msgspec.Struct, frozen=True):
 def unfit_reason(candidate: Candidate, specification: SignedSpecification, owner_name: str) -> str:
     """The hard constraint that the executor violates, as a sentence's end for people; empty when it is fit.
 
-    `owner_name` is how people call the service's owner: contributions may list members by name or by id.
+    `owner_name` is how people call the service's owner: see `refuses`.
     """
     gives, limits = candidate.contribution, specification.limits
     labels = [f"{key}={value}" for key, value in specification.labels.items() if gives.label(key) != value]

@@ -285,6 +285,7 @@ class ObjectsHere(Protocol):
 
     def holds(self, wanted: ObjectId) -> bool: ...
     def bytes_given(self) -> int: ...
+    def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool: ...
 
 
 class Running:
@@ -349,7 +350,43 @@ class Running:
         if pause_s > 0:
             return Unwilling("backing_off", f"it failed here lately; next try in {pause_s:.0f} s", pause_s)
         name, holds = self._member_name(specification), self.holds(specification.object)
-        return refuses_one_more(self._owner(), specification, name, self.capacity(), holds)
+        unwilling = refuses_one_more(self._owner(), specification, name, self.capacity(), holds)
+        return unwilling or self._refuses_share(specification)
+
+    def _refuses_share(self, wanted: SignedSpecification) -> Unwilling | None:
+        running = [own.specification for own in self.table.all()]
+        if len(running) in self._over_share([*running, wanted]):
+            what = (
+                "cores, memory or replicas"
+                if wanted.limits.memory_bytes
+                else "memory, for which it names no limit"
+            )
+        elif not (
+            self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, wanted.owner)
+        ):
+            what = "disk"
+        else:
+            return None
+        percent = self._owner().contribution.share_percent
+        return Unwilling(
+            "share_taken", f"it is beyond one member's share ({percent} %) of this computer's {what}"
+        )
+
+    def _over_share(self, running: Sequence[SignedSpecification]) -> list[int]:
+        """As `over_limit`, of each member's share. A service counts to who made it: giving it away needs nobody's consent."""
+        share = self._owner().contribution.share
+        if share is None:
+            return []
+        places: dict[MemberId, list[int]] = {}
+        for place, specification in enumerate(running):
+            if (sharer := self._setting.sharer(specification.owner)) is not None:
+                places.setdefault(sharer, []).append(place)
+        less = msgspec.structs.replace(self._owner(), contribution=share)
+        over = []
+        for taken in places.values():
+            over += [taken[nth] for nth in over_limit(less, [running[place] for place in taken])]
+            over += [place for place in taken if not running[place].limits.memory_bytes]
+        return over
 
     def reserve(
         self,
@@ -439,6 +476,9 @@ class Running:
                 self.stop(own, 0.0, NOT_ENTRUSTED, now)
             elif unwilling is not None:
                 self.stop(own, 0.0, unwilling.reason, now)
+        kept = [own for own in self.table.all() if not own.going]
+        for place in self._over_share([own.specification for own in kept]):
+            self.stop(kept[place], 0.0, "the owner gives each member a smaller share now", now)
         kept = [own for own in self.table.all() if not own.going]
         for place in over_limit(owner, [own.specification for own in kept]):
             self.stop(kept[place], 0.0, "the owner gives less now", now)

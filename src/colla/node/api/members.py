@@ -34,10 +34,12 @@ from colla.node.api.computer import node_report
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
 from colla.node.api.services import service_reports
 from colla.node.findings import findings
-from colla.node.runner import wall_s
+from colla.node.runner import now, wall_s
 
 TICKET_ID_HEX = 16
 TICKET_ID_HEX_MIN = 4
+REMOVAL_ROUNDS_MAX = 8
+"""So often a removal looks for those who were let in while it went on."""
 
 routes = Routes()
 _CHANGING = ("not_found", "not_allowed", *WRITE_ERRORS)
@@ -191,9 +193,33 @@ async def _rename_member(call: Call[types.NameRequest]) -> types.ChangedAnswer:
 
 
 @routes.delete("members/{name}", *_ENDING, "too_long")
-async def _remove_member(call: Call[types.ReasonRequest]) -> types.ChangedAnswer:
+async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswer:
     """Remove the member with all its computers, for good."""
-    return await _change(call, RemoveMember(call.member(call.path["name"]), call.body.reason))
+    member, me = call.member(call.path["name"]), call.core.setting.member()
+
+    async def remove_invited() -> bool:
+        invited = call.core.membership.invited_by(member, me) if call.body.with_invited else []
+        for one in invited:
+            if call.core.membership.member(one) is not None:
+                await call.ask(RemoveMember(one, call.body.reason))
+        return bool(invited)
+
+    # Nobody goes unless the member can; it goes last, so that what was interrupted can be asked again by its name.
+    call.core.administering.remove(member, call.body.reason, now())
+    await remove_invited()
+    answer = await _change(call, RemoveMember(member, call.body.reason))
+    for _ in range(REMOVAL_ROUNDS_MAX):
+        if not await remove_invited():
+            return answer
+    hint = "`colla members` shows who is left: remove them, too."
+    raise CollaError("busy", "The member is removed, but those whom it invited go on inviting.", hint)
+
+
+@routes.get("members/{name}/invited", "not_found")
+async def _invited(call: Call[None]) -> tuple[types.MemberReport, ...]:
+    """Whom the member invited, whom those did, and so on; neither who asks, nor who came through them."""
+    invited = call.core.membership.invited_by(call.member(call.path["name"]), call.core.setting.member())
+    return tuple(one for one in await _members(call) if bytes.fromhex(one.id) in invited)
 
 
 @routes.get("members/former")

@@ -62,7 +62,8 @@ def at(seconds: float) -> Instant:
         ({"own_only": True}, "own_only"),
         ({"members": ("anna", "f" * 64)}, "member_not_allowed"),
         ({"denied_members": ("otto",)}, "member_denied"),
-        ({"denied_members": (OTHER.hex(),), "members": ("otto",)}, "member_denied"),
+        ({"denied_members": (OTHER.hex(),), "members": (OTHER.hex(),)}, "member_denied"),
+        ({"members": ("otto",)}, "member_not_allowed"),
         ({"only_labels": (("gpu", "yes"), ("site", "club"))}, "label_not_allowed"),
         ({"denied_labels": (("site", "home"),)}, "label_denied"),
         ({"strangers": "container"}, "isolation"),
@@ -84,7 +85,7 @@ def test_what_the_owner_never_runs_has_its_code(changes: dict[str, object], code
         {"denied_labels": (("site", "club"), ("gpu", "yes"))},
         {"strangers": "bubblewrap"},
         {"strangers": "none"},
-        {"strangers": "container", "members": ("otto",)},
+        {"strangers": "container", "members": (OTHER.hex(),)},
     ],
 )
 def test_what_the_owner_said_of_others_concerns_nobody_else(changes: dict[str, object]) -> None:
@@ -106,9 +107,8 @@ def test_an_environment_that_does_not_say_how_it_isolates_counts_as_the_weakest(
     assert set(ISOLATIONS) == set(get_args(Isolation))
 
 
-@pytest.mark.parametrize("listed", ["otto", OTHER.hex()])
-def test_a_listed_member_is_welcome_by_name_or_id(listed: str) -> None:
-    assert refuses_service(owner(members=(listed,)), SPECIFICATION, "otto") is None
+def test_members_are_allowed_by_their_ids() -> None:
+    assert refuses_service(owner(members=(OTHER.hex(),)), SPECIFICATION, "otto") is None
 
 
 @pytest.mark.parametrize(
