@@ -113,6 +113,7 @@ NOTICES = {
     "member_unknown": "The settings name a member whose id could not be put in the name's place; nothing is allowed to that name.",
     "missing_replicas": "A service has fewer replicas than wanted, and no willing computer is free.",
     "missing_secrets": "A service cannot start: secrets that it needs are not set.",
+    "names_delayed": "Keys or names of what a program keeps could not be written; it is tried again.",
     "node_absent": "A computer is gone.",
     "node_left": "A computer said goodbye.",
     "node_present": "A computer is here.",

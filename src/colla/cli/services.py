@@ -374,7 +374,7 @@ async def _report_change(
 
 
 async def eliminate(here: Here, name: ServiceArgument, yes: YesOption = False) -> None:
-    """Remove a service for good: its replicas stop, and it cannot be brought back."""
+    """Remove a service for good: its replicas stop, what its program kept goes, and it cannot be brought back."""
     async with here.client() as client:
         report = await client.service(name)
         question = f"Remove {report.name} of {report.owner} for good?"

@@ -57,6 +57,7 @@ from colla.core.members.requests import MemberRequests
 from colla.core.members.tickets import contacts
 from colla.core.objects.copies import CopyCounting, CopyPlacing, Holdings, Upkeep
 from colla.core.objects.names import Names, register_names
+from colla.core.objects.programs import Programs
 from colla.core.objects.repository import DiskShares, References, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
 from colla.core.presence.last_seen import GroupAgent
@@ -160,8 +161,10 @@ class Core:
         per_member_max = config.membership.computers_per_member_max
         book.judge_authors(lambda author: self.membership.has_room(author, per_member_max))
         book.bound_members(self.membership.nodes_beside, config.quotas.member_bytes)
-        self.catalogue = Catalogue(book, self.membership, book.quarantine)
-        self.names = Names(book, self.membership, book.quarantine)
+        self.catalogue = Catalogue(
+            book, self.membership, book.quarantine, lambda service: self.names.reached(service)
+        )
+        self.names: Names = Names(book, self.membership, self.catalogue, book.quarantine)
         self.sessions = Sessions(identity, config.records, rng, outbox, book)
         carried = Codec((RecordsNews, *PRESENCE_MESSAGES), config.frame_bytes_max)
         self.multicast = Multicast(identity, config.records, rng, outbox, carried)
@@ -218,7 +221,10 @@ class Core:
         self.executor = Executor(setting, shares, keyring)
         self.dispatcher = Dispatcher(setting)
         self.repository = RepositoryAgent(setting, references, holdings, placing, counting, upkeep, shares)
-        self.objects = ObjectRequests(setting, holdings, self.names, placing, counting, writes, shares)
+        self.programs = Programs(setting, self.book, self.names, writes)
+        self.objects = ObjectRequests(
+            setting, holdings, self.names, placing, counting, writes, shares, self.programs
+        )
         self.group = GroupAgent(setting)
         self.administration = MemberRequests(
             setting, self.membership, self.admission, self.administering, self.book, writes, self.presence
@@ -240,6 +246,7 @@ class Core:
             self.catalogue,
             self.administration,
             self.names,
+            self.programs,
             placing,
             counting,
             ServiceRequests(setting, self.catalogue, writes),
@@ -497,7 +504,9 @@ def with_topics(book: RecordBook, config: Config) -> RecordBook:
     membership = Quota(numbers_max=quotas.membership_records, earliest_logs=True)
     book.register(TOPIC_MEMBERSHIP, check_record, quota=membership)
     register_catalogue(book, subjects_quota(quotas, quotas.services))
-    register_names(book, subjects_quota(quotas, quotas.names))
+    register_names(
+        book, subjects_quota(quotas, quotas.names), subjects_quota(quotas, quotas.names + quotas.service_keys)
+    )
     register_messages(book, config.messaging, quotas)
     register_events(book, config.happenings, quotas)
     return book

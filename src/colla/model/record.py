@@ -23,6 +23,7 @@ TOPIC_RECEIPTS = "receipts"
 TOPIC_EVENTS = "events"
 TOPIC_HAPPENINGS = "happenings"
 TOPIC_OBJECTS = "objects"
+TOPIC_PROGRAMS = "programs"
 
 
 @total_ordering

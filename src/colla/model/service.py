@@ -204,6 +204,8 @@ class Service(msgspec.Struct, frozen=True):
     adopted_by: MemberId = MemberId(b"")
     delegates: tuple[MemberId, ...] = ()
     secrets: tuple[SealedSecret, ...] = ()
+    frontiers: tuple[tuple[bytes, int], ...] = ()
+    """Logs by their names, and up to which number its program's names count there even if their computer may run it no more."""
 
     @property
     def lacking(self) -> tuple[str, ...]:

@@ -35,6 +35,7 @@ from colla.core.objects.names import (
     Version,
     clean_path,
     no_such_object,
+    service_of,
     wrap_info,
 )
 from colla.core.objects.requests import (
@@ -49,7 +50,7 @@ from colla.core.objects.requests import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.sealing import EPHEMERAL_BYTES, DecryptionKey, UnsealError, wrap
-from colla.model.service import WrappedKey
+from colla.model.service import Hidden, WrappedKey
 from colla.node.object_store import (
     ChunkNotHeld,
     CorruptChunk,
@@ -289,6 +290,8 @@ class Files:
         """Store, copy and name. Raises `CollaError`: as `ObjectStore.put`, `Names.name`, and `no_room`."""
         if order.name:
             self._core().names.check(order.name, self._me(), order.expected, replace=order.replace)
+        if (service := service_of(order.name)) is not None:
+            self._core().programs.check(service, clean_path(order.name))
         if order.sealed_for is not None:
             self._members(order.sealed_for)
         what = ("put", order.path, order.name, order.sealed_for)
@@ -297,17 +300,20 @@ class Files:
         return done
 
     async def _put(self, order: PutOrder, transfer: Transfer) -> PutDone:
+        service = service_of(order.name)
         stored = await self._objects.put(
             order.path,
             transfer.progressed,
-            sealed=order.sealed_for is not None,
+            sealed=order.sealed_for is not None or service is not None,
             exclude=order.exclude,
         )
         with self._objects.pinned(stored.object):
             transfer.object = stored.object
             transfer.enter(COPYING, stored.size)
             self._post(ObjectStored(stored.object, stored.size))
-            placed: ObjectPlaced = await self._ask(PlaceObject(stored.object, stored.size), PLACE_TIMEOUT_S)
+            placed: ObjectPlaced = await self._ask(
+                PlaceObject(stored.object, stored.size, service), PLACE_TIMEOUT_S
+            )
             if not order.name:
                 return PutDone(stored, placed)
             if not placed.copies:
@@ -322,7 +328,8 @@ class Files:
                 stored.folder,
                 sealing,
             )
-            written: ObjectNamed = await self._ask(NameObject(named, order.expected, order.replace))
+            key = Hidden(stored.key.hex()) if service is not None else None
+            written: ObjectNamed = await self._ask(NameObject(named, order.expected, order.replace, key))
         return PutDone(stored, placed, written.copies)
 
     def _sealing(self, stored: Stored, sealed_for: tuple[str, ...] | None) -> Sealing | None:
@@ -418,10 +425,15 @@ class Files:
 
     def readable(self, version: Version) -> bool:
         """Whether this computer can open it."""
-        sealing = version.named.sealing if version.named is not None else None
-        return sealing is None or self._keys.open(sealing, version.object) is not None
+        try:
+            self._content_key("", version)
+        except CollaError:
+            return version.named is None
+        return True
 
     def _content_key(self, name: str, version: Version) -> bytes:
+        if _named(version).under is not None:
+            return self._core().programs.content_key(_named(version))
         sealing = _named(version).sealing
         if sealing is None:
             return b""
@@ -451,6 +463,10 @@ class Files:
         """Let further members (none named: the whole group) open a sealed object. Raises `CollaError`."""
         version = self.version(name)
         named = _named(version)
+        if named.under is not None:
+            raise CollaError(
+                "not_allowed", f"{name!r} is a service's own.", "Get it, and put it under another name."
+            )
         if named.sealing is None:
             raise CollaError("not_sealed", f"{name!r} is not sealed: every member can get it.")
         key = self._content_key(name, version)

@@ -27,7 +27,7 @@ from colla.access.outgoing import HEAD_BYTES_MAX, serve_outgoing
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
 from colla.client.types import NoticeReport
 from colla.core.node import Core
-from colla.core.objects.names import NOTHING
+from colla.core.objects.names import NOTHING, SERVICES_FOLDER
 from colla.core.talk.happenings import EventPublished, PublishEvent
 from colla.environments import group_protocol as protocol
 from colla.environments.protocol import (
@@ -52,7 +52,6 @@ log = logging.getLogger(__name__)
 FOLDER: Final = "group"
 GROUP_SOCKET: Final = "group.sock"
 WAYS_SOCKET: Final = "ways.sock"
-NAMES_FOLDER: Final = ".services"
 REQUESTS_MAX: Final = 32
 """Requests at the same time, of all replicas of this node."""
 REPORTS_PER_MINUTE_MAX: Final = 30
@@ -67,11 +66,13 @@ LINE_S_MAX: Final = 5.0
 STATUS_OF_CODE: Final = {
     "not_found": 404,
     "not_allowed": 403,
+    "not_recipient": 403,
     "changed_meanwhile": 412,
     "busy": 429,
     "too_long": 413,
     "not_ready": 503,
     "quota_reached": 507,
+    "no_room": 507,
 }
 
 B = TypeVar("B", bound=Wire)
@@ -289,7 +290,7 @@ class GroupDoor:
 
 def _own(service: ServiceId, name: str) -> str:
     """The path of a service's own name in the group's file space."""
-    return f"{NAMES_FOLDER}/{service.hex()}/{name}"
+    return f"{SERVICES_FOLDER}{service.hex()}/{name}"
 
 
 def _expected(request: web.Request) -> ObjectId | None:

@@ -34,6 +34,7 @@ from colla.core.contract.effects import (
     StoreRecord,
 )
 from colla.core.contract.events import Event, MessageReceived
+from colla.core.objects.names import KIND_ENDED
 from colla.core.records.book import slot_of
 from colla.core.records.topic import log_name
 from colla.core.services.catalogue import KIND_GONE
@@ -397,6 +398,9 @@ def missing(
 def _replaced(record: Record, held: list[Record]) -> bool:
     """Whether a later record of the same log, which says so or is a tombstone, stands in its place."""
     for later in held:
+        ends_family = later.key.kind == KIND_ENDED and record.key.subject.startswith(later.key.subject)
+        if ends_family and later.number > record.number:
+            return True
         if later.number <= record.number or later.key.subject != record.key.subject:
             continue
         if later.log.topic == TOPIC_CATALOGUE and later.key == Key(KIND_GONE, record.key.subject):

@@ -87,11 +87,19 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     services: int = 4096
     """Services and secrets in one log of the catalogue, the eliminated ones included; also of one computer."""
     names: int = 16_384
-    """Named objects in one log, the removed ones included; also of one computer."""
+    """Named objects in one log, the removed ones included; also of one computer, and apart from these of each service."""
+    service_keys: int = 1024
+    """Room beside the names of a service in one log, for its keys and closed frontiers."""
+    programs_bytes: int = 16 * 1024 * 1024
+    """Records that one member's computers write for the programs of one member."""
+    programs_pause_s: float = 0.1
+    """At most so long, times the computers that are here, each waits before it passes keys of services on."""
+    taken_over_at_once: int = 256
+    """Names of a computer that was taken out which a service's owner says again in one step."""
     subject_records: int = 16
     """Of one service or one name: six keys, and as much again where a disk came back."""
     member_bytes: int = 128 * 1024 * 1024
-    """Of all computers of one member together, in all topics."""
+    """Of all computers of one member together, in all topics; and as much again for what programs write there."""
     newcomer_s: float = 30 * 24 * 3600.0
     """So long what a new member takes counts to who invited it."""
     arrival_doubt_s: float = 3600.0

@@ -10,32 +10,49 @@ Invariants:
   until somebody writes the path again who has seen them.
 - Every member but a guest may write every path: the file space is the group's. What another has written is replaced only
   where the writer says so (`expected`, or `replace`).
+- But paths below `.services/ID/` are that service's, in a topic of their own. They count while it exists, from computers that may
+  run it; from one that was taken out up to the frontier named then, until the owner has taken these over (`programs`).
 """
 
 from __future__ import annotations
 
+import re
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
 
-from colla.core.contract.events import Conclusion, MembershipChanged, NamesChanged, RecordsChanged
+from colla.core.contract.events import (
+    CatalogueChanged,
+    Conclusion,
+    MembershipChanged,
+    NamesChanged,
+    RecordsChanged,
+)
 from colla.core.contract.hearing import hears
 from colla.core.contract.roles import Right
 from colla.core.contract.time import Instant
-from colla.core.contract.views import MembershipView, RecordChange, RecordsView
+from colla.core.contract.views import CatalogueView, MembershipView, RecordChange, RecordsView
 from colla.core.records.book import NO_QUARANTINE, Quarantine, RecordBook
-from colla.core.records.topic import UNBOUNDED, Quota, undominated
+from colla.core.records.topic import UNBOUNDED, Quota, log_name, undominated
+from colla.core.services.catalogue import FRONTIERS_MAX, Frontiers
 from colla.model.errors import CollaError
-from colla.model.ids import KEY, MemberId, NodeId, ObjectId, digest
+from colla.model.ids import KEY, RANDOM_ID_BYTES, MemberId, NodeId, ObjectId, ServiceId, digest
 from colla.model.manifest import PATH_BYTES_MAX, BadPath, check_path
-from colla.model.record import TOPIC_OBJECTS, Key, Record, encode_body
+from colla.model.record import TOPIC_OBJECTS, TOPIC_PROGRAMS, Key, Record, encode_body
+from colla.model.sealing import CONTENT_KEY_BYTES, TAG_BYTES
 from colla.model.service import WrappedKey
 
 KIND_NAME = "name"
+KIND_KEY, KIND_CLOSED, KIND_ENDED = "key", "closed", "ended"
+"""Beside the names of programs. Each subject there begins with the service's id; that of the tombstone `ended` is no more."""
+SERVICES_FOLDER = ".services/"
+SERVICE_PATTERN = re.compile(re.escape(SERVICES_FOLDER) + "([0-9a-f]{32})/")
+SEALED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
+TOPICS = (TOPIC_OBJECTS, TOPIC_PROGRAMS)
 RECIPIENTS_MAX = 300
 """Computers that one object is sealed for: their keys fit one record."""
 SIZE_MAX = 2**60
@@ -55,6 +72,27 @@ class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     files: Annotated[int, Meta(ge=0, le=SIZE_MAX)]
     folder: bool
     sealing: Sealing | None = None
+    under: UnderKey | None = None
+
+
+class UnderKey(msgspec.Struct, frozen=True, array_like=True):
+    """The content key of what a program keeps, sealed under the key of its service that has this id."""
+
+    key: Annotated[bytes, Meta(min_length=SUBJECT_BYTES, max_length=SUBJECT_BYTES)]
+    sealed: Annotated[bytes, Meta(min_length=SEALED_KEY_BYTES, max_length=SEALED_KEY_BYTES)]
+
+
+class KeyGiven(msgspec.Struct, frozen=True, array_like=True):
+    """The body of `key`: a key of a service, for all to whom the author ever gave it, who `made` it or was given it."""
+
+    made: bool
+    keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=RECIPIENTS_MAX)]
+
+
+class Closed(msgspec.Struct, frozen=True, array_like=True):
+    """The body of `closed`, from the service's owner: no frontier of that log counts any more that is not beyond this."""
+
+    number: int
 
 
 class Sealing(msgspec.Struct, frozen=True, array_like=True):
@@ -76,19 +114,29 @@ class Unnamed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
 Body: TypeAlias = Named | Unnamed
 
 _decoder: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
+decode_given = msgspec.msgpack.Decoder(KeyGiven).decode
+_decode_closed = msgspec.msgpack.Decoder(Closed).decode
 
 
 class Names:
     """See the module's docstring."""
 
     def __init__(
-        self, records: RecordsView, membership: MembershipView, quarantine: Quarantine = NO_QUARANTINE
+        self,
+        records: RecordsView,
+        membership: MembershipView,
+        catalogue: CatalogueView,
+        quarantine: Quarantine = NO_QUARANTINE,
     ) -> None:
         self._records = records
         self._quarantine = quarantine
         self._membership = membership
         self._entries: dict[Key, Entry] = {}
         self._paths: dict[str, Key] | None = None
+        self._catalogue = catalogue
+        self._written: dict[bytes, dict[Key, None]] = {}
+        self._frontiers: dict[ServiceId, dict[bytes, int]] = {}
+        self._judged_by: dict[ServiceId, object] = {}
         self._refresh(self._all())
 
     # Reading.
@@ -116,19 +164,74 @@ class Names:
         return found
 
     def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """The same objects, each with the member whose it is."""
-        for entry in self._entries.values():
-            yield from ((one.object, one.member) for one in (entry.current, *entry.conflicts) if one.named)
+        """The same objects, each with who named it, or made the service whose program did."""
+        for key, entry in self._entries.items():
+            service = self._catalogue.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
+            for one in (entry.current, *entry.conflicts):
+                if one.named is not None:
+                    yield one.object, one.member if service is None else service.specification.owner
+
+    # Reading what is a service's.
+
+    def written(self, service: ServiceId) -> Collection[Key]:
+        """Its names of which a record counts, the removed ones included."""
+        return self._written.get(service, {})
+
+    def keys_used(self, service: ServiceId) -> list[bytes]:
+        """The ids of the keys under which its objects are sealed, sorted."""
+        entries = [self._entries[key] for key in self.written(service) if key in self._entries]
+        named = [one.named for entry in entries for one in (entry.current, *entry.conflicts)]
+        return sorted({one.under.key for one in named if one is not None and one.under is not None})
+
+    def reached(self, service: ServiceId) -> Frontiers:
+        """Of each log the number of the last of its names that counts."""
+        records = [record for key in self.written(service) for record in self._counting(key)]
+        last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
+        return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
+
+    def frontiers(self, service: ServiceId) -> dict[bytes, int]:
+        """Those of its frontiers that its owner has not closed."""
+        known = self._catalogue.service(service)
+        if known is None:
+            return {}
+        if service not in self._frontiers:
+            found = self._frontiers[service] = dict(sorted(known.frontiers))
+            for log, number in list(found.items()):
+                for record in self._records.versions(TOPIC_PROGRAMS, Key(KIND_CLOSED, service + log)):
+                    writer = self._membership.writer(record)
+                    by_owner = (
+                        writer is not None and writer.member == known.owner and writer.role.may(Right.OFFER)
+                    )
+                    if by_owner and _decode_closed(record.body).number >= number:
+                        found.pop(log, None)
+        return self._frontiers[service]
+
+    def left_behind(self, service: ServiceId) -> list[Record]:
+        """The last words on its names that count by a frontier only."""
+        last = [record for key in self.written(service) for record in undominated(self._counting(key))]
+        return [record for record in last if not self._is_entrusted(record)]
 
     # Keeping up to date.
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
         """Records changed: does a path lead elsewhere now?"""
-        keys = dict.fromkeys(
-            change.key for change in changes if change.topic == TOPIC_OBJECTS and change.key.kind == KIND_NAME
-        )
-        return [NamesChanged()] if self._refresh(list(keys)) else []
+        changed = dict.fromkeys(change.key for change in changes if change.topic in TOPICS)
+        closing = {_service_at(key): None for key in changed if key.kind == KIND_CLOSED}
+        keys = [*(key for key in changed if key.kind == KIND_NAME), *self._of_services(closing)]
+        return [NamesChanged()] if self._refresh(keys) else []
+
+    @hears(CatalogueChanged)
+    def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> list[Conclusion]:
+        """Services came, ended, or may run elsewhere: do other names of them count now?"""
+        other: dict[ServiceId, None] = {}
+        for service in services:
+            before, known = self._judged_by.pop(service, ()), self._catalogue.service(service)
+            if known is not None:
+                self._judged_by[service] = (known.owner, known.specification.runs_on, known.frontiers)
+            if before != self._judged_by.get(service):
+                other[service] = None
+        return [NamesChanged()] if self._refresh(self._of_services(other)) else []
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> list[Conclusion]:
@@ -162,6 +265,10 @@ class Names:
     ) -> str:
         """Whether `author` may write the path now; returns it cleaned. Raises as `name`."""
         path = clean_path(path)
+        if path.startswith(SERVICES_FOLDER) and service_of(path) is None:
+            raise CollaError(
+                "bad_name", f"{SERVICES_FOLDER} is for what programs keep.", "Choose another name."
+            )
         if not self._may_write(author):
             raise CollaError(
                 "not_allowed",
@@ -189,7 +296,8 @@ class Names:
     # Inside.
 
     def _all(self) -> list[Key]:
-        known = dict.fromkeys(self._records.keys(TOPIC_OBJECTS, KIND_NAME))
+        self._frontiers.clear()
+        known = {key: None for topic in TOPICS for key in self._records.keys(topic, KIND_NAME)}
         return [*known, *(key for key in self._entries if key not in known)]
 
     def _may_write(self, member: MemberId) -> bool:
@@ -215,14 +323,19 @@ class Names:
 
     def _merge(self, key: Key) -> Entry | None:
         """The path as its records give it; None when neither it nor a conflict leads anywhere."""
-        records = [record for record in self._records.versions(TOPIC_OBJECTS, key) if self._counts(record)]
+        records = self._counting(key)
+        if service := key.subject[:-SUBJECT_BYTES]:
+            if records:
+                self._written.setdefault(service, {})[key] = None
+            elif key in self._written.get(service, ()):
+                del self._written[service][key]
         free = undominated(records)
         if not free:
             return None
         versions = [self._version(record) for record in free]
         others = [version for version in versions[1:] if version.object != versions[0].object]
         path = next((one.named.path for one in versions if one.named is not None), None)
-        if path is None:
+        if path is None or (not service and path.startswith(SERVICES_FOLDER)):
             return None
         earlier = [self._version(record) for record in records if record not in free]
         earlier.sort(key=lambda version: (-version.written_s, version.node))
@@ -230,7 +343,25 @@ class Names:
 
     def _counts(self, record: Record) -> bool:
         writer = self._membership.writer(record)
-        return writer is not None and writer.role.may(Right.OFFER)
+        if writer is None or not writer.role.may(Right.OFFER):
+            return False
+        if record.log.topic == TOPIC_OBJECTS or self._is_entrusted(record):
+            return True
+        return record.number <= self.frontiers(_service_at(record.key)).get(log_name(record.log), 0)
+
+    def _counting(self, key: Key) -> list[Record]:
+        return [record for record in self._records.versions(topic_of(key), key) if self._counts(record)]
+
+    def _is_entrusted(self, record: Record) -> bool:
+        known, writer = self._catalogue.service(_service_at(record.key)), self._membership.writer(record)
+        return known is not None and writer is not None and known.entrusted_to(record.log.node, writer.member)
+
+    def _of_services(self, services: Collection[ServiceId]) -> list[Key]:
+        """The keys of their names, which are to be judged anew."""
+        for service in services:
+            self._frontiers.pop(service, None)
+        keys = self._records.keys(TOPIC_PROGRAMS, KIND_NAME) if services else ()
+        return [key for key in keys if _service_at(key) in services]
 
     def _version(self, record: Record) -> Version:
         body = _decoder.decode(record.body)
@@ -265,7 +396,22 @@ class Version(msgspec.Struct, frozen=True):
 
 def key_of(path: str) -> Key:
     """The key of the records about `path`, which `clean_path` returned."""
-    return Key(KIND_NAME, digest(path.encode())[:SUBJECT_BYTES])
+    return Key(KIND_NAME, (service_of(path) or b"") + digest(path.encode())[:SUBJECT_BYTES])
+
+
+def topic_of(key: Key) -> str:
+    """Where the records of a name stand."""
+    return TOPIC_OBJECTS if len(key.subject) == SUBJECT_BYTES else TOPIC_PROGRAMS
+
+
+def service_of(path: str) -> ServiceId | None:
+    """The service whose name this is; None for one of the members'."""
+    found = SERVICE_PATTERN.match(path)
+    return ServiceId(bytes.fromhex(found[1])) if found else None
+
+
+def _service_at(key: Key) -> ServiceId:
+    return ServiceId(key.subject[:RANDOM_ID_BYTES])
 
 
 def clean_path(path: str) -> str:
@@ -295,9 +441,25 @@ def wrap_info(group: bytes, object_id: ObjectId) -> bytes:
     return b"colla object 1" + group + object_id
 
 
-def register_names(book: RecordBook, quota: Quota = UNBOUNDED) -> None:
-    """Let the book hold the records that name objects."""
+def register_names(book: RecordBook, quota: Quota = UNBOUNDED, of_service: Quota = UNBOUNDED) -> None:
+    """Let the book hold the records that name objects: the members', and those of each service."""
     book.register(TOPIC_OBJECTS, check_name_record, quota=quota)
+    of_service = msgspec.structs.replace(of_service, family_bytes=RANDOM_ID_BYTES)
+    book.register(TOPIC_PROGRAMS, _check_program_record, tombstone=KIND_ENDED, quota=of_service)
+
+
+def _check_program_record(record: Record) -> None:
+    kind = record.key.kind
+    if len(record.key.subject) != RANDOM_ID_BYTES + (0 if kind == KIND_ENDED else SUBJECT_BYTES):
+        raise ValueError("the subject is not of a service")
+    if kind == KIND_NAME:
+        _check_name(record)
+    elif kind == KIND_KEY:
+        decode_given(record.body)
+    elif kind == KIND_CLOSED:
+        _decode_closed(record.body)
+    elif kind == KIND_ENDED and record.body:
+        raise ValueError("a tombstone has no body")
 
 
 def check_name_record(record: Record) -> None:
@@ -306,6 +468,10 @@ def check_name_record(record: Record) -> None:
         return
     if len(record.key.subject) != SUBJECT_BYTES:
         raise ValueError("the subject of a name is the beginning of a hash")
+    _check_name(record)
+
+
+def _check_name(record: Record) -> None:
     body = _decoder.decode(record.body)
     if isinstance(body, Named):
         try:
@@ -315,3 +481,5 @@ def check_name_record(record: Record) -> None:
         # Whether a path is in normal form depends on the version of Unicode: it is judged where a path is written only.
         if record.key != key_of(body.path):
             raise ValueError("the key of a name is not that of its path")
+        if (body.under is None) != (record.log.topic == TOPIC_OBJECTS) or (body.under and body.sealing):
+            raise ValueError("what a program keeps, and nothing else, is sealed under a key of its service")

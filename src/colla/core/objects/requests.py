@@ -25,13 +25,15 @@ from colla.core.objects.copies import (
     Holdings,
     PlacingProgress,
 )
-from colla.core.objects.names import Named, Names
+from colla.core.objects.names import Named, Names, clean_path, key_of, service_of, topic_of
+from colla.core.objects.programs import Programs
 from colla.core.objects.repository import DiskShares
 from colla.core.records.spreading import Writes
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
-from colla.model.record import TOPIC_OBJECTS, Key
+from colla.model.record import Key
+from colla.model.service import Hidden
 
 
 class PlaceObject(Request, frozen=True):
@@ -60,6 +62,8 @@ class NameObject(Change, frozen=True):
     named: Named
     expected: ObjectId | None = None
     replace: bool = False
+    content_key: Hidden | None = None
+    """What the object is sealed under, in hexadecimal digits, if the path is a service's."""
 
 
 class RemoveName(Change, frozen=True):
@@ -107,7 +111,9 @@ class ObjectRequests:
         counting: CopyCounting,
         writes: Writes,
         shares: DiskShares,
+        programs: Programs,
     ) -> None:
+        self._programs = programs
         self._shares = shares
         self._holdings = holdings
         self._setting = setting
@@ -148,9 +154,15 @@ class ObjectRequests:
 
     @hears(NameObject)
     def name(self, request_id: int, request: NameObject, now: Instant) -> None:
-        """Raises as `Names.name`."""
+        """Raises as `Names.name` and `Programs.check`."""
         named = request.named
-        items = self._names.name(named, self._setting.member(), request.expected, replace=request.replace)
+        items: list[tuple[Key, bytes]] = []
+        if (service := service_of(named.path)) is not None:
+            self._programs.check(service, clean_path(named.path))
+            if request.content_key is None:
+                raise CollaError("not_sealed", "What a service keeps is sealed.", "Put it anew: `colla put`.")
+            items, named = self._programs.seal(service, named, bytes.fromhex(request.content_key.text))
+        items += self._names.name(named, self._setting.member(), request.expected, replace=request.replace)
         self._write(request_id, named.path, items, now)
 
     @hears(RemoveName)
@@ -159,6 +171,8 @@ class ObjectRequests:
         items = self._names.remove(
             request.path, self._setting.member(), request.expected, replace=request.replace
         )
+        if (service := service_of(request.path)) is not None:
+            self._programs.check(service, clean_path(request.path))
         self._write(request_id, request.path, items, now)
 
     @hears(CountCopies)
@@ -180,7 +194,9 @@ class ObjectRequests:
         )
 
     def _write(self, request_id: int, path: str, items: Sequence[tuple[Key, bytes]], now: Instant) -> None:
-        self._writes.answer(request_id, TOPIC_OBJECTS, items, lambda copies: ObjectNamed(path, copies), now)
+        self._writes.answer(
+            request_id, topic_of(key_of(path)), items, lambda copies: ObjectNamed(path, copies), now
+        )
 
     def _knows_nobody(self) -> bool:
         """Whether there are other nodes and not one of them is known to be here: so it is just after a start."""

@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TypeVar
@@ -78,8 +79,8 @@ class RecordBook:
         self._own = OwnLogs(identity.node, rng, durable)
         self._writable: dict[str, None] = {}
         self._allowances = Allowances(self._topics, config.unknown_authors_bytes_max)
-        self._full: dict[NodeId, None] = {}
-        """Authors of whom no more is taken: their members fill more than they may."""
+        self._full: dict[tuple[NodeId, str], None] = {}
+        """Authors of whom no more is taken in a topic: their members fill more than they may."""
         self._excessive: dict[NodeId, None] = {}
         """Authors of whose excess people were told."""
         self._worn: dict[str, None] = {}
@@ -168,7 +169,7 @@ class RecordBook:
         self._allowances.bound_members(nodes_of_member, bytes_max)
 
     def weigh_anew(self) -> None:
-        """Who fills an allowance together with whom has changed: there may be room again for who had none."""
+        """Allowances are shared otherwise, or emptied: there may be room again for who had none."""
         self._full.clear()
 
     def opened(self, topics: Sequence[str] | None = None) -> None:
@@ -229,12 +230,32 @@ class RecordBook:
             if held.log.node in nodes
         )
 
+    def families(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
+        """How many bytes these nodes have written of each family of subjects (see `Quota`)."""
+        found: Counter[bytes] = Counter()
+        for held in self._topic(topic).logs():
+            if held.log.node in nodes:
+                found.update(held.family_sizes)
+        return found
+
+    def unended(self, topic: str) -> list[bytes]:
+        """The families of which a tombstone that this node wrote now would replace something, sorted."""
+        own = [held for held in self._topic(topic).logs() if self._own.is_current(held.log)]
+        return sorted(family for held in own for family in held.family_sizes)
+
     # Writing.
 
     def write(
-        self, topic: str, items: Sequence[tuple[Key, bytes]], now: Instant, then: Then | None = None
+        self,
+        topic: str,
+        items: Sequence[tuple[Key, bytes]],
+        now: Instant,
+        then: Then | None = None,
+        again: Sequence[Record] = (),
     ) -> tuple[list[Record], int]:
         """Sign and hold one record per item; returns them and the id of their `Persist`.
+
+        The first items say `again` what those records say: each takes its record's place, and beats nothing that that did not.
 
         Raises `CollaError` `not_ready` before the node may write, `too_large` for a body beyond the bound,
         `quota_reached` when this node has written as much as one may.
@@ -252,14 +273,19 @@ class RecordBook:
                 raise CollaError("too_large", f"The record {key.kind!r} is too large.", limit)
         self._check_quota(topic, items)
         merge = _Merge()
-        records = [self._write_one(topic, key, body, now, merge) for key, body in items]
+        records = [
+            self._write_one(topic, key, body, now, merge, again[nth : nth + 1])
+            for nth, (key, body) in enumerate(items)
+        ]
         persist_id = self._persist(merge, then)
         if persist_id is None:
             raise InvariantViolation("a write changed nothing")
         self._changes += [RecordChange(topic, key) for key in dict.fromkeys(key for key, _ in items)]
         return records, persist_id
 
-    def _write_one(self, topic: str, key: Key, body: bytes, now: Instant, merge: _Merge) -> Record:
+    def _write_one(
+        self, topic: str, key: Key, body: bytes, now: Instant, merge: _Merge, again: Sequence[Record]
+    ) -> Record:
         held = self._topic(topic)
         log = self._own.log(topic)
         number = self._own.next_number(topic)
@@ -269,9 +295,9 @@ class RecordBook:
             # The stamps of a stream grow along the log, whatever the clock does.
             stamp = next_stamp(before[-1:], now.wall_ms)
         else:
-            versions = held.versions(key)
+            versions = again or held.versions(key)
             seen = seen_of(versions, held.highest, self._config.seen_entries_max)
-            stamp = next_stamp(versions, now.wall_ms)
+            stamp = again[0].stamp if again else next_stamp(versions, now.wall_ms)
         return self._sign(Payload(log, number, key, stamp, seen, body), merge)
 
     def _sign(self, payload: Payload, merge: _Merge) -> Record:
@@ -293,10 +319,13 @@ class RecordBook:
         new = held.new_subjects(me, [key.subject for key, _ in items])
         size = sum(len(body) + ENVELOPE_BYTES_MAX for _, body in items)
         own = self._own.current(topic)
+        ending = all(held.ends_family(self._own.log(topic), key) for key, _ in items)
         fits = (
-            (not new or new + held.subjects_of(me) <= held.quota.subjects_max)
+            (ending or not new or new + held.subjects_of(me, items[0][0].subject) <= held.quota.subjects_max)
             and (own.number if own is not None else 0) + len(items) <= held.quota.numbers_max
-            and self._allowances.has_room(me, size + (self._allowances.reserve if new else 0))
+            and (
+                ending or self._allowances.has_room(me, size + (self._allowances.reserve if new else 0), held)
+            )
             and held.takes(self._own.log(topic))
             and topic not in self._worn
         )
@@ -403,8 +432,10 @@ class RecordBook:
         )
         if validity:
             return validity
-        if not self._allowances.has_room(node, record.size):
-            self._full[node] = None
+        if topic.ends_family(record.log, record.key):
+            self.weigh_anew()
+        elif not self._allowances.has_room(node, record.size, topic):
+            self._full[node, topic.name] = None
             return "over_quota"
         return "" if self._allowances.take_unknown(record) else "unknown_author"
 
@@ -549,7 +580,7 @@ class RecordBook:
         for frontier in theirs:
             held = self._by_name.get(frontier.log)
             own = 0 if held is None else held.frontier
-            if held is not None and held.log.node in self._full:
+            if held is not None and (held.log.node, held.log.topic) in self._full:
                 continue
             if own < frontier.number <= NUMBER_MAX:
                 found.append(Segment(frontier.log, own, frontier.number))
@@ -588,7 +619,7 @@ class RecordBook:
     def lacking(self, log: bytes, digests: Sequence[bytes]) -> list[bytes]:
         """Which of these digests of records of the log are not held."""
         held = self._by_name.get(log)
-        if held is not None and held.log.node in self._full:
+        if held is not None and (held.log.node, held.log.topic) in self._full:
             return []
         return [one for one in digests if held is None or one not in held]
 
@@ -790,9 +821,9 @@ class Allowances:
         """Of what a member may fill so much is left for changing what there is already."""
         return self._member_bytes_max // RESERVED
 
-    def has_room(self, node: NodeId, size: int) -> bool:
-        """Whether the member of that node may fill so many bytes more."""
-        topics = self._topics.values()
+    def has_room(self, node: NodeId, size: int, where: Topic) -> bool:
+        """Whether the member of that node may fill so many bytes more there."""
+        topics = [one for one in self._topics.values() if one.quota.family_bytes == where.quota.family_bytes]
         if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
             return True
         nodes = self._nodes_of_member(node)

@@ -191,9 +191,14 @@ class Writes:
         self._pending: dict[int, _Pending] = {}
 
     def submit(
-        self, topic: str, items: Sequence[tuple[Key, bytes]], now: Instant, then: Then | None = None
+        self,
+        topic: str,
+        items: Sequence[tuple[Key, bytes]],
+        now: Instant,
+        then: Then | None = None,
+        again: Sequence[Record] = (),
     ) -> None:
-        """Write the items and tell everybody who is here. No items are a write on one node.
+        """Write the items and tell everybody who is here. No items are a write on one node. `again`: see `RecordBook.write`.
 
         Raises `CollaError`: `not_ready` before the book may be written to, `busy` when too many writes are on
         their way, `too_large` for a body that is.
@@ -204,7 +209,7 @@ class Writes:
             if then is not None:
                 then(1)
             return
-        records, persist_id = self._book.write(topic, items, now, self._stored)
+        records, persist_id = self._book.write(topic, items, now, self._stored, again)
         others = self._others()
         with_room = [node for node in others if not self._disk_full(node)]
         asked = nearest(records[0].digest, with_room)[: self._config.copies_asked]

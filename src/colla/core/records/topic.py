@@ -101,17 +101,22 @@ class Topic:
         """Whether as many logs of that node are held as one may have."""
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
-    def subjects_of(self, node: NodeId) -> int:
-        """How many subjects all logs of that node are about, together."""
+    def subjects_of(self, node: NodeId, like: bytes) -> int:
+        """How many subjects of the family of that one all logs of that node are about, together."""
         logs = self._logs_of.get(node, ())
         if len(logs) == 1:
-            return len(logs[0].subjects)
-        return len({subject for held in logs for subject in held.subjects})
+            return len(logs[0].subjects(like))
+        return len({subject for held in logs for subject in held.subjects(like)})
 
     def new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
         """How many of these no log of that node is about."""
         logs = self._logs_of.get(node, ())
-        return sum(not any(one in held.subjects for held in logs) for one in dict.fromkeys(subjects))
+        return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
+
+    def ends_family(self, log: Log, key: Key) -> bool:
+        """Whether a record of that key would make room in the log: no quota stands in its way."""
+        held = self._logs.get(log)
+        return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
 
     def takes(self, log: Log) -> bool:
         """Whether a record of that log can be held as far as the number of its author's logs goes."""
@@ -238,6 +243,9 @@ class HeldLog:
         self._by_key: dict[Key, list[Record]] = {}
         self._by_subject: dict[bytes, dict[Key, None]] = {}
         self._gone: dict[bytes, int] = {}
+        self._families: dict[bytes, dict[bytes, None]] = {}
+        self.family_sizes: dict[bytes, int] = {}
+        """Bytes held of each family, tombstones aside; none of which there is nothing else."""
         self._hash: bytes | None = None
 
     def __len__(self) -> int:
@@ -272,7 +280,7 @@ class HeldLog:
         """Whether something held replaces the record."""
         if self._retention is not None:
             return record.number <= self.floor
-        if self._gone.get(record.key.subject, 0) > record.number:
+        if self._gone.get(self._family(record.key.subject) or record.key.subject, 0) > record.number:
             return True
         held = self._by_key.get(record.key, ())
         return any(seen_number(later, self.log.id) >= record.number for later in held)
@@ -295,18 +303,33 @@ class HeldLog:
         gone = [old for old in self._by_key.get(record.key, ()) if seen >= old.number]
         if self._tombstone and record.key.kind == self._tombstone:
             subject = record.key.subject
-            for key in self._by_subject.get(subject, {}):
-                gone += [old for old in self._by_key[key] if old.number < record.number and old not in gone]
+            ended = self.subjects(subject) if self._quota.family_bytes else (subject,)
+            keys = [key for one in ended for key in self._by_subject.get(one, {})]
+            gone += [
+                old
+                for key in keys
+                for old in self._by_key[key]
+                if old.number < record.number and old not in gone
+            ]
             self._gone[subject] = max(record.number, self._gone.get(subject, 0))
         for old in gone:
             self._remove(old)
         self._insert(record)
         return gone + self._shed(record.key.subject)
 
-    @property
-    def subjects(self) -> Collection[bytes]:
-        """What records of the log are about."""
-        return self._by_subject
+    def subjects(self, like: bytes) -> Collection[bytes]:
+        """What records of the log are about, of the family of that subject."""
+        return self._families.get(self._family(like), {})
+
+    def _family(self, subject: bytes) -> bytes:
+        return subject[: self._quota.family_bytes]
+
+    def _weigh(self, record: Record, sign: int) -> None:
+        family = self._family(record.key.subject)
+        if family and record.key.kind != self._tombstone:
+            self.family_sizes[family] = self.family_sizes.get(family, 0) + sign * record.size
+            if not self.family_sizes[family]:
+                del self.family_sizes[family]
 
     def _shed(self, subject: bytes) -> list[Record]:
         """Hold no more than the quota, now that there is another record about `subject`."""
@@ -314,13 +337,12 @@ class HeldLog:
         gone = self._quota.beyond([one for key in about for one in self._by_key[key]])
         for record in gone:
             self._remove(record)
-        if len(self._by_subject) > self._quota.subjects_max:
-            last = max(self._by_subject)
+        if len(self.subjects(subject)) > self._quota.subjects_max:
+            last = max(self.subjects(subject))
             crowded = [one for key in self._by_subject[last] for one in self._by_key[key]]
             for record in crowded:
                 self._remove(record)
             gone += crowded
-            del self._by_subject[last]
             self._gone.pop(last, None)
         if gone:
             self._shed_any = True
@@ -332,6 +354,8 @@ class HeldLog:
         if self._retention is None:
             self._by_key.setdefault(record.key, []).append(record)
             self._by_subject.setdefault(record.key.subject, {})[record.key] = None
+            self._families.setdefault(self._family(record.key.subject), {})[record.key.subject] = None
+            self._weigh(record, 1)
         self._hash = None
 
     def _raise_floor(self, floor: int) -> list[Record]:
@@ -395,6 +419,10 @@ class HeldLog:
         if not same_key:
             del self._by_key[record.key]
             del self._by_subject[record.key.subject][record.key]
+        self._weigh(record, -1)
+        subject = record.key.subject
+        if not self._by_subject[subject]:
+            del self._by_subject[subject], self._families[self._family(subject)][subject]
 
     def _reach(self, through: int) -> None:
         """Let the frontier stand at `through` at least."""
@@ -472,6 +500,10 @@ class Quota(msgspec.Struct, frozen=True):
     subject_records_max: int = ANY
     body_bytes_max: int = ANY
     earliest_logs: bool = False
+    family_bytes: int = 0
+    """Subjects that agree in so many first bytes are a *family*: `subjects_max` holds for each, and a tombstone whose subject is
+    just these bytes replaces all that is earlier of it. The bytes of such a topic are counted apart from all others.
+    """
 
     def beyond(self, records: Sequence[Record]) -> list[Record]:
         """Those of the records of one subject in one log that are too many: the oldest."""

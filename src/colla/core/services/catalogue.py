@@ -11,7 +11,7 @@ writing a specification in its name. Which records count is judged when the cata
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Annotated
 
@@ -24,7 +24,7 @@ from colla.core.contract.roles import Right
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MembershipView, RecordChange, RecordsView
 from colla.core.records.book import NO_QUARANTINE, Quarantine, RecordBook
-from colla.core.records.topic import UNBOUNDED, Quota, undominated
+from colla.core.records.topic import NAME_BYTES, NUMBER_MAX, UNBOUNDED, Quota, undominated
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
 from colla.model.record import TOPIC_CATALOGUE, Key, Record, Stamp, encode_body
@@ -55,6 +55,7 @@ KINDS: tuple[str, ...] = (
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_GONE),
 )
 DELEGATES_MAX = 64
+FRONTIERS_MAX = 1024
 REVISION_MAX = 2**31
 PAST_MAX = 64
 KEYS_MAX = 64
@@ -87,12 +88,21 @@ class Replicas(msgspec.Struct, frozen=True, array_like=True):
 
 
 _Member = Annotated[MemberId, KEY]
+Frontiers = tuple[
+    tuple[
+        Annotated[bytes, Meta(min_length=NAME_BYTES, max_length=NAME_BYTES)],
+        Annotated[int, Meta(ge=1, le=NUMBER_MAX)],
+    ],
+    ...,
+]
 
 
 class Entrusted(msgspec.Struct, frozen=True, array_like=True):
     """The body of `runs_on`: whose computers may run the service. It counts from the owner only."""
 
     runs_on: RunsOn
+    frontiers: Annotated[Frontiers, Meta(max_length=FRONTIERS_MAX)] = ()
+    """How far its program's names counted when this was said: see `Service.frontiers`."""
 
 
 class Adopted(msgspec.Struct, frozen=True, array_like=True):
@@ -286,8 +296,14 @@ class Catalogue:
     """
 
     def __init__(
-        self, records: RecordsView, membership: MembershipView, quarantine: Quarantine = NO_QUARANTINE
+        self,
+        records: RecordsView,
+        membership: MembershipView,
+        quarantine: Quarantine = NO_QUARANTINE,
+        reached: Callable[[ServiceId], Frontiers] = lambda service: (),
     ) -> None:
+        """`reached` tells how far the names of a service's program go in each log."""
+        self._reached = reached
         self._records = records
         self._quarantine = quarantine
         self._membership = membership
@@ -407,7 +423,7 @@ class Catalogue:
         if author != entry.service.owner:
             message = f"Only its owner says whose computers may run {entry.service.name}."
             raise CollaError("not_owner", message, "Ask the owner: `colla show` says who it is.")
-        items = [(Key(KIND_RUNS_ON, service), encode_body(Entrusted(runs_on)))]
+        items = [(Key(KIND_RUNS_ON, service), encode_body(Entrusted(runs_on, self._reached(service))))]
         return items + (self.activate(service, author) if entry.service.active else [])
 
     def activate(self, service: ServiceId, author: MemberId) -> Items:
@@ -438,7 +454,8 @@ class Catalogue:
             raise CollaError("not_owner", message, "`colla members` shows who is administrator.")
         if not info.may(Right.OFFER):
             raise CollaError("guest", f"{info.name} is a guest, who cannot own services.")
-        return [(Key(KIND_ADOPTED, service), encode_body(Adopted(owner, entry.entrusted)))]
+        entrusted = Entrusted(entry.entrusted.runs_on, self._reached(service))
+        return [(Key(KIND_ADOPTED, service), encode_body(Adopted(owner, entrusted)))]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> Items:
         """Let these members change the service too. Raises `not_found`, `not_owner`, `too_many_delegates`."""
@@ -542,6 +559,7 @@ class Catalogue:
             adopted_by=adopted.owner if adopted is not None else MemberId(b""),
             delegates=delegates,
             secrets=secrets,
+            frontiers=entrusted.frontiers + (adopted.entrusted.frontiers if adopted and said else ()),
         )
         return _Entry(merged, body.claimed or valid[0].stamp, body.nonce, version, entrusted)
 

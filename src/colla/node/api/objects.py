@@ -8,7 +8,8 @@ from typing import Any
 import msgspec
 
 from colla.client import types
-from colla.core.objects.names import NOTHING, Entry, Version
+from colla.core.objects.names import NOTHING, Entry, Version, service_of
+from colla.core.services.catalogue import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
 from colla.node.api.routes import WRITE_ERRORS, Call, Routes, object_id
@@ -21,6 +22,7 @@ routes = Routes()
 async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
     """Store a folder or file of this computer as an object, with copies on repository agents."""
     body = call.body
+    _spare_services(call, body.name)
     order = PutOrder(
         _absolute(body.path),
         body.name,
@@ -104,7 +106,7 @@ def _report(
         written_s=version.written_s,
         copies=sum(node in repositories for node in holders),
         wanted=min(call.core.config.copies.copies, len(repositories)),
-        sealed=sealing is not None,
+        sealed=sealing is not None or named.under is not None,
         sealed_for=tuple(call.core.member_name(one) for one in sealing.members)
         if sealing is not None
         else (),
@@ -138,7 +140,7 @@ async def _versions(call: Call[types.VersionsRequest]) -> tuple[types.VersionRep
                 size_bytes=named.size_bytes,
                 files=named.files,
                 folder=named.folder,
-                sealed=named.sealing is not None,
+                sealed=named.sealing is not None or named.under is not None,
                 readable=call.node.files.readable(version),
                 copies=len(counted.get(version.object, ())),
             )
@@ -150,6 +152,7 @@ async def _versions(call: Call[types.VersionsRequest]) -> tuple[types.VersionRep
 async def _remove(call: Call[types.RemoveRequest]) -> types.NamedAnswer:
     """Remove a name; what it leads to is forgotten when nothing else refers to it."""
     body = call.body
+    _spare_services(call, body.name)
     done = await call.node.files.remove(body.name, replace=body.replace, expected=_expected(body.expected))
     return types.NamedAnswer(done.path, done.copies)
 
@@ -196,6 +199,14 @@ async def _stop_transfer(call: Call[None]) -> dict[str, str]:
     """Stop a transfer. Asked for again, it goes on where it stopped."""
     await call.node.files.transfers.stop(call.path["id"])
     return {}
+
+
+def _spare_services(call: Call[Any], name: str) -> None:
+    """By hand only those change what a program keeps who may change its service. Raises `not_allowed`."""
+    core, service = call.core, service_of(name)
+    known = core.catalogue.service(service) if service is not None else None
+    if known and not may_change(core.membership, core.setting.member(), known.owner, *known.delegates):
+        raise CollaError("not_allowed", f"{name!r} is what {known.name} keeps.", "Ask the service's owner.")
 
 
 def _absolute(text: str) -> Path:

@@ -70,7 +70,7 @@ class Desk:
         self.book = RecordBook(identity, RecordConfig(), Random(number), Outbox(1), Durable({}, {}))
         register_names(self.book)
         self.book.opened()
-        self.names = Names(self.book, members)  # type: ignore[arg-type]
+        self.names = Names(self.book, members, None)  # type: ignore[arg-type]
         self.me = members.owners[identity.node]
 
     def put(self, path: str, content: str, seconds: float = 0.0, **more: Any) -> None:

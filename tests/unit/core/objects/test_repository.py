@@ -24,6 +24,7 @@ from colla.core.objects.copies import (
     KeepCopy,
 )
 from colla.core.objects.names import Named, Names
+from colla.core.objects.repository import DiskShares
 from colla.core.objects.requests import (
     CopiesFound,
     CountCopies,
@@ -78,7 +79,14 @@ class World:
             partners=cast(Any, None),
         )
         self.agent = ObjectRequests(
-            setting, self.holdings, cast(Names, self), self.placing, self.counting, cast(Writes, self)
+            setting,
+            self.holdings,
+            cast(Names, self),
+            self.placing,
+            self.counting,
+            cast(Writes, self),
+            DiskShares(setting, cast(Any, None), self.holdings),
+            cast(Any, None),
         )
 
     def answer(
