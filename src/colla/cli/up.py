@@ -176,7 +176,7 @@ async def create(
 async def join(
     here: Here,
     gives: Gives,
-    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="")] = None,
+    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TICKET")] = None,
     member: MemberOption = None,
     computer: ComputerOption = None,
     port: PortOption = 0,
