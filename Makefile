@@ -4,6 +4,8 @@
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 PYTHON ?= python3
+# Many images set this. Each of the hundreds of processes that tests start would then compile all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check same format reference bench fuzz chaos paper scale hunt soak lock clean
