@@ -2,17 +2,56 @@
 
 from __future__ import annotations
 
+import os
 import sys
+
+FIRST_HELP = """\
+colla keeps a group's services alive on the computers that its members own.
+
+Begin
+  colla group create NAME   found a group on this computer
+  colla invite              let a friend in
+  colla join                join a group to which you were invited
+  colla deploy FOLDER       give the group a web site or a program
+
+Look
+  colla dashboard           the group's page, in your browser
+  colla status              who is here, and what answers
+  colla why SERVICE         where it runs, and what is missing
+  colla doctor              what is wrong with this computer
+
+Your computer, your word
+  colla contribute          see or change what it gives
+  colla pause               run nothing for now (colla resume)
+  colla down                switch colla off here (colla up)
+
+More
+  colla help                all commands: files, messages, members, secrets
+  colla help COMMAND        one of them, with examples
+"""
+"""For a screen of 80 by 24."""
 
 
 def main() -> None:
     """The program `colla`."""
+    words = sys.argv[1:]
+    # A shell asks for completions by a variable, without any word.
+    if words in ([], ["--help"], ["-h"]) and "_COLLA_COMPLETE" not in os.environ:
+        sys.stdout.write(FIRST_HELP)
+        return
     # What is not needed is not imported: a command shall begin at once.
     from colla.cli.app import app
 
-    if len(sys.argv) == 1 or not {"--help", "-h"}.isdisjoint(sys.argv):
+    if words[:1] == ["help"]:
+        words = [*words[1:], "--help"]
+    if not {"--help", "-h"}.isdisjoint(words):
         _import_help()
-    app(prog_name="colla")
+    # typer would build the options of all commands to run one.
+    commands = [one for one in app.registered_commands if one.name in words[:1]]
+    groups = [one for one in app.registered_groups if one.name in words[:1]]
+    if commands or groups:
+        app.registered_commands, app.registered_groups = commands, groups
+    app(words, prog_name="colla")
 
 
 def _import_help() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -207,6 +208,13 @@ def test_wrong_use(colla: Colla, node: Any, words: tuple[str, ...]) -> None:
 def test_the_programs_help_is_whole() -> None:
     """It is shown without parts of the libraries that show it."""
     shown = subprocess.run(
-        [sys.executable, "-m", "colla", "--help"], capture_output=True, text=True, check=True
+        [sys.executable, "-m", "colla", "help"], capture_output=True, text=True, check=True
     )
     assert "Keep a group's services alive" in shown.stdout and "deploy" in shown.stdout and not shown.stderr
+
+
+def test_the_first_help_fits_a_screen_and_names_what_there_is(colla: Colla) -> None:
+    said = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
+    assert len(said.splitlines()) < 24 and max(map(len, said.splitlines())) <= 80
+    named = set(re.findall(r"[ (]colla ([a-z]+(?: create)?)", said)) - {"help", "off"}
+    assert len(named) > 10 and [one for one in named if colla(*one.split(), "--help").exit_code] == []
