@@ -16,6 +16,7 @@ import typer
 from colla.cli.command import COMPUTER_PANEL, Here, command
 from colla.model.errors import CollaError
 
+SYSTEMD_RUNS = Path("/run/systemd/system")
 UNIT = """\
 [Unit]
 Description=colla: this computer's node of the group {group}
@@ -76,6 +77,18 @@ async def autostart(
         here.out.say(f"{'removed' if remove else 'written'}: {name}")
     for line in () if remove else then:
         here.out.note(line)
+
+
+def offer_autostart(here: Here, folder: Path) -> None:
+    """Ask who has just founded or joined, where somebody can answer and the system would heed it."""
+    plan = plan_autostart(sys.platform, Path.home(), folder.absolute(), sys.executable)
+    if plan is None or not here.out.can_ask or (sys.platform == "linux" and not SYSTEMD_RUNS.exists()):
+        return
+    if here.out.ask(
+        "Start colla whenever you log in, so that the group can count on this computer?", default=True
+    ):
+        _write(plan)
+        here.out.note("It will. `colla autostart --remove` ends that.")
 
 
 def node_command(python: str, folder: Path) -> list[str]:

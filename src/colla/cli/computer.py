@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from colla.cli.command import COMPUTER_PANEL, Here, YesOption, command, until, wait_for_end
-from colla.cli.contributing import Gives, decide, describe, inspect_computer, warn_of_unbounded
+from colla.cli.contributing import Gives, decide, describe, inspect_computer, tell_of_sandbox
 from colla.cli.output import count_text
 from colla.cli.up import kill
 from colla.client.client import Client
@@ -171,7 +171,7 @@ async def contribute(here: Here, gives: Gives) -> None:
                 here.out.pairs(describe(await _with_names(client, now)))
             return
         answer = await client.contribute(decide(gives, now, inspect_computer(here.home)))
-        await warn_of_unbounded(here.out, client, answer.contribution)
+        await tell_of_sandbox(here.out, client, answer.contribution)
         shown = await _with_names(client, answer.contribution)
     if here.out.json:
         here.out.answer(answer)

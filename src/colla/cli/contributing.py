@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import shutil
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -20,6 +21,7 @@ import typer
 
 from colla.cli.command import understood, until
 from colla.cli.output import GIB, Output, list_text, parse_pairs, parse_size, size_text
+from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
 from colla.model.service import KIND_PATTERN
@@ -205,18 +207,23 @@ def inspect_computer(home: Path) -> Computer:
         memory_bytes=psutil.virtual_memory().total,
         disk_free_bytes=disk.free,
         disk_bytes=disk.total,
-        sandbox=shutil.which("bwrap") is not None,
+        sandbox=not bubblewrap.problem(),
         webassembly=importlib.util.find_spec("wasmtime") is not None,
     )
 
 
 def reasonable(computer: Computer) -> Contribution:
     """All agents, half the cores, a quarter of the memory, 10 GB or a tenth of the free disk, what is safe to run."""
-    return gives_all(
+    full = gives_all(
         cpus=max(0.5, computer.cpus / 2),
         memory_bytes=computer.memory_bytes // 4,
         disk_bytes=min(DISK_BYTES_REASONABLE, computer.disk_free_bytes // 10),
         environments=safe_environments(computer),
+    )
+    return (
+        full
+        if computer.sandbox or sys.platform != "linux"
+        else msgspec.structs.replace(full, awaits_sandbox=True)
     )
 
 
@@ -257,6 +264,8 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
     }
     if gives.members is not None:
         changes["members"] = () if EVERYBODY in gives.members else tuple(gives.members)
+    if gives.environments is not None:
+        changes["awaits_sandbox"] = msgspec.UNSET
     if gives.label is not None:
         changes["labels"] = _labels(result.labels, gives.label)
     return msgspec.structs.replace(result, **changes)
@@ -427,8 +436,11 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
     ]
 
 
-async def warn_of_unbounded(out: Output, client: Client, given: Contribution) -> None:
-    """Say which environments will run no programs of strangers here; they know it once they have started."""
+async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> None:
+    """Say what the sandbox lacks, and which environments will run no programs of strangers; they know it once they have started."""
+    if given.awaits_sandbox and (why := bubblewrap.problem()):
+        out.note(f"This computer runs no programs yet, since {why}. It will by itself after this:")
+        out.note(f"  {bubblewrap.cure(why)}")
     if all(kind in ("static", "wasm") for kind in given.environments):
         return
     reports = await until(
@@ -445,22 +457,22 @@ async def warn_of_unbounded(out: Output, client: Client, given: Contribution) ->
 
 
 def ask_contribution(out: Output, computer: Computer) -> Contribution:
-    """Ask the person who joins what to give; an empty answer gives nothing."""
+    """Ask the person who founds or joins what to give; an empty answer takes what is proposed."""
     full = reasonable(computer)
     out.note(
         "What should this computer give to the group? You can change it at any time with `colla contribute`."
     )
     out.note(
-        f"  all      {full.cpus:g} cores, {size_text(full.memory_bytes)} memory, {size_text(full.disk_bytes)} disk, "
-        f"runs {list_text(full.environments)}"
+        f"  some     at most {full.cpus:g} of its {computer.cpus} cores, {size_text(full.memory_bytes)} of memory and "
+        f"{size_text(full.disk_bytes)} of disk; what runs cannot see your files"
     )
     out.note("  choose   say how much of each")
     out.note("  nothing  only use what the group has")
     while True:
-        match out.ask_text("all, choose or nothing", "nothing").lower():
+        match out.ask_text("some, choose or nothing", "some").lower():
             case "nothing":
                 return GIVES_NOTHING
-            case "all":
+            case "some" | "all":
                 return full
             case "choose":
                 return _ask_each(out, full, computer)

@@ -11,6 +11,7 @@ import typer
 
 from colla.cli.command import COMPUTER_PANEL, Here, command
 from colla.cli.output import MIB, size_text
+from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.client.types import DoctorLine
 from colla.model.errors import CollaError
@@ -74,16 +75,14 @@ def _memory() -> DoctorLine:
 
 
 def _sandbox() -> DoctorLine:
-    if shutil.which("bwrap"):
+    if not (why := bubblewrap.problem()):
         return DoctorLine(OK, "sandbox", "bubblewrap is installed: programs of others run contained.")
     hint = (
-        "Install bubblewrap (apt install bubblewrap). Without it Landlock holds them, which is weaker (Linux 6.12 or newer)."
+        bubblewrap.cure(why)
         if sys.platform.startswith("linux")
         else "Web sites run here; programs of others only with --unsandboxed, which is dangerous."
     )
-    return DoctorLine(
-        WARNING, "sandbox", "bubblewrap is not installed: programs are not given by default.", hint
-    )
+    return DoctorLine(WARNING, "sandbox", f"{why}: programs are not given by default.", hint)
 
 
 def add(app: typer.Typer) -> None:

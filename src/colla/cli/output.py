@@ -176,6 +176,11 @@ class Output:
         with progress.Progress(*columns, console=self._errors, transient=True) as shown:
             yield Bar(shown, shown.add_task(clean(text), total=None))
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether a person sees a question and can answer it."""
+        return self.watched and sys.stdin.isatty()
+
     def ask(self, question: str, *, default: bool) -> bool:
         """A question with yes or no. Where nobody can answer, the default holds."""
         if not sys.stdin.isatty():

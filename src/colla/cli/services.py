@@ -257,11 +257,15 @@ async def _wait(
 ) -> ServiceReport:
     """Wait for the replicas; say what is missing when fewer than wanted can run."""
 
+    wanted = report.replicas_wanted
+    if len(await client.computers()) == 1:
+        wanted = 1  # Nothing is amiss in a group of one computer: the others start when more have joined.
+
     def show(running: int) -> None:
-        progress.update(f"{report.name}: {running} of {report.replicas_wanted} replicas answer")
+        progress.update(f"{report.name}: {running} of {wanted} replicas answer")
 
     show(0)
-    found = await wait_for_replicas(client, report.name, report.replicas_wanted, wait_s, show, old)
+    found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old)
     running = len(found.locations)
     if running == 0:
         raise CollaError(
@@ -269,7 +273,7 @@ async def _wait(
             f"No replica of {report.name} answers after {wait_s:.0f} s.",
             f"`colla why {report.name}` and `colla logs {report.name}` say why. The group goes on trying.",
         )
-    if running < found.replicas_wanted:
+    if running < wanted:
         here.out.warn(
             f"{running} of {found.replicas_wanted} replicas of {report.name} answer. "
             f"`colla why {report.name}` says what is missing; the group goes on trying."

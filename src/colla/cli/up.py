@@ -24,6 +24,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.cli.autostart import offer_autostart
 from colla.cli.command import COMPUTER_PANEL, GROUP_PANEL, TRY_PANEL, Here, command, until, wait_for_end
 from colla.cli.contributing import (
     Gives,
@@ -32,7 +33,7 @@ from colla.cli.contributing import (
     describe,
     inspect_computer,
     reasonable,
-    warn_of_unbounded,
+    tell_of_sandbox,
 )
 from colla.cli.use import page_url, show_page
 from colla.client.client import Client
@@ -138,13 +139,14 @@ async def create(
 ) -> None:
     """Found a group on this computer, and start its node.
 
-    Unless told otherwise this computer gives what is reasonable: all five agents, half its cores, a quarter of its memory,
+    Asks what this computer should give. It proposes, and takes where nobody can answer, what is reasonable: all five agents, half its cores, a quarter of its memory,
     10 GB of disk, web sites and contained programs.
     """
     from colla.node.group_folder import found_group
 
     mine = inspect_computer(here.home)
-    contribution = decide(gives, reasonable(mine), mine)
+    asks = here.out.can_ask and not gives.says_something
+    contribution = ask_contribution(here.out, mine) if asks else decide(gives, reasonable(mine), mine)
     folder = found_group(
         here.home,
         name,
@@ -167,9 +169,11 @@ async def create(
         await _stop(folder)
         shutil.rmtree(folder, ignore_errors=True)
         raise
+    if not gives.says_something:
+        offer_autostart(here, folder)
     _say_ready(here, folder, node, contribution)
     async with Client(folder) as client:
-        await warn_of_unbounded(here.out, client, contribution)
+        await tell_of_sandbox(here.out, client, contribution)
         await show_page(here, client, page_url(node.gateway))
 
 
@@ -227,9 +231,11 @@ async def join(
         if folder not in before:
             shutil.rmtree(folder, ignore_errors=True)
         raise
+    if not gives.says_something:
+        offer_autostart(here, folder)
     _say_ready(here, folder, node, contribution)
     async with Client(folder) as client:
-        await warn_of_unbounded(here.out, client, contribution)
+        await tell_of_sandbox(here.out, client, contribution)
 
 
 def _turn_to_person() -> bool:

@@ -3,6 +3,7 @@
 The program is spawned in a session of its own and is not a part of the agent: when the agent ends, or is killed,
 the program and its replicas go on, and the next `launch` in the same runtime folder attaches to it again. When the
 program dies, the next call (or the stream of events) starts a new one, which finds the replicas that still run.
+A program that runs nothing can `rest`: it ends, counts as attached all the same, and begins again when it is needed.
 """
 
 from __future__ import annotations
@@ -97,6 +98,8 @@ class EnvironmentClient:
         self._bounds: dict[int, asyncio.Timeout] = {}
         """Those of the calls under way."""
         self._returning = asyncio.Lock()
+        self._awake = asyncio.Event()
+        self._awake.set()
         self._detached = False
         self._ending = False
         self._process: Identity | None = None
@@ -228,8 +231,26 @@ class EnvironmentClient:
         async with self._returning:
             if self._detached or self._ending:
                 raise EnvironmentFault("detached", f"The environment {self._kind} was let go.")
-            if self.info.instance == instance:
-                await self._attach_or_spawn()
+            try:
+                if self.info.instance == instance:
+                    await self._attach_or_spawn()
+            finally:
+                self._awake.set()  # If it does not come back, whoever follows its events has to learn that.
+
+    async def rest(self, unneeded: Callable[[], bool]) -> None:
+        """End the program if it knows no replica and is still `unneeded` when it has said so. Raises `EnvironmentFault`."""
+        if not self._awake.is_set() or await self.list():
+            return
+        async with self._returning:
+            if unneeded() and not self._bounds:
+                self._awake.clear()
+                await self._end_program(0.0)
+                await self._disconnect()
+
+    async def wake(self) -> None:
+        """Begin the program again if it rests; `info` is then what the new one says. Raises `EnvironmentFault`."""
+        if not self._awake.is_set():
+            await self._bring_back(self.info.instance)
 
     def _open_session(self) -> aiohttp.ClientSession:
         if self._session is None:
@@ -277,6 +298,7 @@ class EnvironmentClient:
         """A call that may be repeated, as all of them may: once more after the program was brought back."""
         if self._detached:
             raise EnvironmentFault("detached", f"The environment {self._kind} was let go.")
+        await self.wake()
         instance = self.info.instance
         try:
             return await self._call_once(name, answer, body, **more)
@@ -334,6 +356,7 @@ class EnvironmentClient:
         self, artifact: Path, progressed: Callable[[PrepareProgress], None] = lambda line: None
     ) -> PrepareProgress:
         """Make an artifact ready, telling each line of progress; returns the last. Raises `EnvironmentFault`."""
+        await self.wake()
         last = PrepareProgress()
         try:
             async for last in self._lines("prepare", _PROGRESS, PrepareRequest(artifact=str(artifact))):
@@ -358,7 +381,7 @@ class EnvironmentClient:
 
     async def list(self) -> tuple[ReplicaStatus, ...]:
         """Every replica that the program knows, those that ended included."""
-        return (await self._call("list", ReplicaList)).replicas
+        return (await self._call("list", ReplicaList)).replicas if self._awake.is_set() else ()
 
     async def inspect(self, replica_id: ReplicaId) -> ReplicaStatus:
         """One replica. Raises `EnvironmentFault` (replica_unknown), as all below do."""
@@ -447,6 +470,9 @@ class EnvironmentClient:
                 pass
             if self._detached:
                 return
+            if not self._awake.is_set():
+                await self._awake.wait()
+                continue
             failures += 1
             if failures > RETURN_ATTEMPTS_MAX:
                 message = f"The environment {self._kind} ends again and again."
@@ -467,6 +493,7 @@ class EnvironmentClient:
     async def detach(self) -> None:
         """Let go: program and replicas go on. Nothing can be called afterwards."""
         self._detached = True
+        self._awake.set()
         await self._disconnect()
 
     async def shut_down(self, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
@@ -475,6 +502,10 @@ class EnvironmentClient:
             return
         # A call that finds the program gone from now on must not start another one.
         self._ending = True
+        await self._end_program(grace_s)
+        await self.detach()
+
+    async def _end_program(self, grace_s: float) -> None:
         with suppress(_Gone):
             await self._call_once(
                 "shut_down", Nothing, StopRequest(grace_s=grace_s), timeout_s=grace_s + CALL_TIMEOUT_S
@@ -484,7 +515,6 @@ class EnvironmentClient:
                 async with asyncio.timeout(PROGRAM_END_TIMEOUT_S):
                     await until_ended(self._process)
             kill(self._process)
-        await self.detach()
 
     async def kill_if_hung(self, timeout_s: float) -> bool:
         """Let go, after a `shut_down` that was not waited for. A program that still answers finishes by itself, since only it can

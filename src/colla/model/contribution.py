@@ -71,6 +71,8 @@ class Contribution(msgspec.Struct, frozen=True):
     strangers: str = ""
     outgoing: bool | msgspec.UnsetType = msgspec.UNSET
     exec: bool | msgspec.UnsetType = msgspec.UNSET
+    awaits_sandbox: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether `process` joins the environments as soon as bubblewrap works here."""
     share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
 
     @property

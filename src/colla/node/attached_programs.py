@@ -7,6 +7,7 @@ then on it is started with the node like those that are built in, and its kind i
 from __future__ import annotations
 
 import asyncio
+import logging
 import shutil
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from colla.client import bubblewrap
 from colla.environments.executor_side import EnvironmentClient
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -21,6 +23,9 @@ from colla.model.service import check_kind
 from colla.node.replicas import Replicas
 from colla.node.settings import AttachedProgram, KeptSettings
 
+log = logging.getLogger(__name__)
+
+SANDBOX_LOOK_S: Final = 10.0
 BUILT_IN: Final = ("static", "process", "wasm", "container")
 """Kinds that colla's own programs run, in this version or another one: no other program may take their names."""
 PROGRAMS_MAX: Final = 16
@@ -76,6 +81,25 @@ class AttachedPrograms:
         await self._contribute(msgspec.structs.replace(gives, environments=environments))
         self._settings.change(programs=programs)
         await asyncio.to_thread(shutil.rmtree, self._replicas.runtime_of(kind), ignore_errors=True)
+
+    async def await_sandbox(self) -> None:
+        """For ever: give `process` as soon as bubblewrap works, where the owner would have given it with one."""
+        while True:
+            await asyncio.sleep(SANDBOX_LOOK_S)
+            if not self._settings.now.contribution.awaits_sandbox:
+                continue
+            if await asyncio.to_thread(bubblewrap.problem):
+                continue
+            gives = self._settings.now.contribution  # The owner may have decided anew meanwhile.
+            kinds = tuple(dict.fromkeys((*gives.environments, "process")))
+            try:
+                if gives.awaits_sandbox:
+                    await self._contribute(
+                        msgspec.structs.replace(gives, environments=kinds, awaits_sandbox=msgspec.UNSET)
+                    )
+                    log.info("bubblewrap works now: this computer runs programs")
+            except CollaError as error:
+                log.warning("bubblewrap works now, but programs could not be given yet: %s", error)
 
     def check_given(self, contribution: Contribution) -> None:
         """Raise `CollaError("bad_contribution")` when it gives a kind that no program here runs."""

@@ -244,6 +244,8 @@ class Node:
                 self.runner.run(self.core, self.performer, self._restart_core, self._agents_failed),
                 name="runner",
             )
+            spawn(self.replicas.let_rest())
+            spawn(self.programs.await_sandbox())
             spawn(self._meet_contacts())
             spawn(self._discover())
             spawn(self._watch_room())

@@ -13,6 +13,7 @@ import hmac
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import assert_never
 
@@ -49,6 +50,8 @@ log = logging.getLogger(__name__)
 REATTACH_FIRST_S = 0.5
 REATTACH_MAX_S = 30.0
 """Pauses between attempts to bring an environment program back."""
+REST_AFTER_S = 30.0
+"""A program of our own that ran nothing at two looks so far apart gives its memory back."""
 ANSWER_WAIT_S = 0.7
 """How long a node that stops waits for an answer of an environment."""
 PROGRESS_EVERY_S = 5.0
@@ -213,6 +216,7 @@ class Replicas:
             )
             self._known[effect.replica] = known
             artifact = await self._artifact(specification)
+            await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             if "prepare" in client.info.capabilities:
                 await client.prepare(artifact, Progress(specification.name).told)
@@ -342,6 +346,32 @@ class Replicas:
             self._empty.set()
 
     # -- environments ---------------------------------------------------------------------------------------
+
+    async def let_rest(self) -> None:
+        """For ever: end the built-in programs that run nothing; the next replica begins them again."""
+
+        def unneeded(kind: str) -> bool:
+            return not self._program(kind) and all(known.kind != kind for known in self._known.values())
+
+        while True:
+            idle = [kind for kind in self._keepers if unneeded(kind)]
+            await asyncio.sleep(REST_AFTER_S)
+            for kind in idle:
+                try:
+                    if kind in self._clients:
+                        await self._clients[kind].rest(partial(unneeded, kind))
+                except CollaError as error:
+                    log.warning("the environment %s could not be laid to rest: %s", kind, error)
+
+    async def _wake(self, client: EnvironmentClient) -> None:
+        """Raises `CollaError` if it holds programs otherwise now than when the owner's rules were applied."""
+        before = client.info
+        await client.wake()
+        if (before.isolation, before.unbounded) != (client.info.isolation, client.info.unbounded):
+            self.tell_kinds()
+            raise CollaError(
+                "environment_gone", f"The sandbox of the environment {before.kind} has just changed."
+            )
 
     async def _keep(self, kind: str) -> None:
         """Attach the environment, hear its events, and bring it back when its program dies."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import plistlib
 from collections.abc import Callable
 from pathlib import Path
@@ -9,7 +10,9 @@ from pathlib import Path
 import pytest
 from typer.testing import Result
 
-from colla.cli.autostart import plan_autostart
+from colla.cli.autostart import offer_autostart, plan_autostart
+from colla.cli.command import Here
+from colla.cli.output import Output
 
 FOLDER = Path("/home/ana/my data/club")
 
@@ -81,3 +84,19 @@ def test_in_several_groups_all_start_unless_one_is_named(
     ]
     assert colla("autostart", "--remove").exit_code == 0
     assert not list(units.glob("*.service"))
+
+
+@pytest.mark.parametrize(
+    ("person", "typed", "written"), [(True, "\n", True), (True, "n\n", False), (False, "\n", False)]
+)
+def test_it_is_offered_to_who_can_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, person: bool, typed: str, written: bool
+) -> None:
+    keys = io.StringIO(typed)
+    keys.isatty = lambda: person
+    monkeypatch.setattr("sys.stdin", keys)
+    monkeypatch.setattr("colla.cli.autostart.SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    offer_autostart(Here(tmp_path, None, Output()), tmp_path / "club")
+    assert any(tmp_path.rglob("*club*")) == written

@@ -6,22 +6,27 @@ to run as it should is not started.
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from patience import eventually
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
+    EnvironmentsChanged,
     Event,
     LaunchFailed,
+    ReplicaReady,
     ReplicasSurveyed,
     ReplicaStopped,
     StopFailed,
     SurveyedReplica,
 )
 from colla.environments.protocol import Phase, ReplicaStatus, UnixEndpoint
+from colla.environments.runtime import find_by_argument
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import HealthCheck, Hidden, SignedSpecification
 from colla.node.object_store.store import ObjectStore
@@ -94,6 +99,42 @@ async def test_an_object_larger_than_its_owner_signed_is_not_unpacked(tmp_path: 
         assert isinstance(outcome, LaunchFailed) and "more than" in outcome.why
         assert not [path for path in (tmp_path / "run").rglob("*") if path.is_file()]
     finally:
+        await store.close()
+
+
+async def test_an_environment_rests_while_it_runs_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.node.replicas.REST_AFTER_S", 0.01)
+    (source := tmp_path / "site").mkdir()
+    (source / "index.html").write_text("hello")
+    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
+    stored, told = await store.put(source), []
+    specification = SignedSpecification(
+        name="web",
+        owner=MemberId(b"m" * 32),
+        version=1,
+        object=stored.object,
+        object_bytes=stored.size,
+        environment="static",
+    )
+    replicas = Replicas(tmp_path / "run", store, told.append, lambda: False)
+    resting = asyncio.create_task(replicas.let_rest())
+    try:
+        await replicas.set_kinds(("static",))
+        await eventually(replicas.kinds)
+        told.clear()
+        for replica in (ReplicaId(b"a" * 16), ReplicaId(b"b" * 16)):
+            await eventually(lambda: not find_by_argument(str(replicas.runtime_of("static"))), "it rests")
+            assert await replicas.survey(SurveyReplicas(1)) == ReplicasSurveyed(1, ())
+            await replicas.launch(LaunchReplica(2, replica, ServiceId(b"s" * 16), specification))
+            await eventually(lambda one=replica: ReplicaReady(one) in told)
+            assert len((await replicas.survey(SurveyReplicas(3))).replicas) == 1
+            await replicas.stop(StopReplica(4, replica, 0.0))
+        assert not [one for one in told if isinstance(one, EnvironmentsChanged)], "the group notices nothing"
+    finally:
+        resting.cancel()
+        await replicas.close(keep_replicas=False)
         await store.close()
 
 

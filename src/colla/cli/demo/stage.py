@@ -11,7 +11,6 @@ import os
 import random
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -35,6 +34,7 @@ from colla.cli.demo.watching import (
     is_present,
     running,
 )
+from colla.client import bubblewrap
 from colla.client.types import InviteRequest, StatusReport
 from colla.model.errors import CollaError
 
@@ -175,7 +175,6 @@ GIVES = (
 )
 START_TIMEOUT_S = 60.0
 REPAIR_TIMEOUT_S = 45.0
-SANDBOX_PROBE = ("bwrap", "--unshare-all", "--ro-bind", "/", "/", "true")
 
 
 class Stage:
@@ -227,11 +226,7 @@ class Stage:
         self.screen.line(f"watch the computers die, in a browser: http://localhost:{port}/", "bold cyan")
 
     def _gives(self) -> tuple[str, ...]:
-        try:
-            contained = subprocess.run(SANDBOX_PROBE, capture_output=True, timeout=10).returncode == 0
-        except (OSError, subprocess.TimeoutExpired):
-            contained = False
-        if contained:
+        if not bubblewrap.problem():
             return GIVES
         self.screen.line(
             "bubblewrap does not work here: the demo's own program runs without a sandbox", "yellow"
