@@ -46,6 +46,9 @@ PROBE_TIMEOUT_S = 10
 # A pair of linked interfaces in a network namespace of one's own is what every partition test is made of.
 NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 
+# No node that a test starts asks the router of who runs the tests for a port.
+os.environ["COLLA_ROUTER"] = "off"
+
 settings.register_profile("people", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "people")

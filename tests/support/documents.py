@@ -120,6 +120,7 @@ class Session:
             "PATH": ":".join(programs),
             "LANG": "C.UTF-8",
             "TERM": "dumb",
+            "COLLA_ROUTER": "off",
             SESSION_MARK: self._mark,
         }
 

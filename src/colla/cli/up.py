@@ -70,7 +70,11 @@ GatewayPortOption = Annotated[
     typer.Option("--gateway-port", min=0, max=65535, help="TCP port of the gateway on this computer (8642)."),
 ]
 LanOption = Annotated[
-    bool, typer.Option("--lan/--no-lan", help="Find the group's computers on the local network.")
+    bool,
+    typer.Option(
+        "--lan/--no-lan",
+        help="Find the group's computers on the local network, and ask its router for a port.",
+    ),
 ]
 
 

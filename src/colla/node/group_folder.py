@@ -100,6 +100,7 @@ def found_group(
             gateway_port=_free_gateway_port(home) if gateway_port is None else gateway_port,
             gateway_port_fixed=gateway_port is not None,
             lan_discovery=lan_discovery,
+            router=lan_discovery,
             contribution=contribution,
         )
         write_settings(folder, settings)
@@ -139,6 +140,7 @@ def prepare_join(
         gateway_port=_free_gateway_port(home, ticket.group.hex()) if gateway_port is None else gateway_port,
         gateway_port_fixed=gateway_port is not None,
         lan_discovery=lan_discovery,
+        router=lan_discovery,
         ticket="".join(ticket_text.split()),
         peers=_peers(ticket),
         contribution=contribution,

@@ -56,6 +56,7 @@ from colla.node.links.addresses import host_names
 from colla.node.links.discovery import Discovery
 from colla.node.links.iroh_links import IrohLinks
 from colla.node.links.relays import Relaying
+from colla.node.links.router_port import RouterPort
 from colla.node.logs import Notices
 from colla.node.memory import keep_trimming, limit_arenas
 from colla.node.object_store import Damage, ObjectStore, serve_objects
@@ -134,6 +135,10 @@ class Node:
         self.links = await IrohLinks.bind(self.identity.secret, settings.now.port, b"colla/1", self)
         stack.push_async_callback(self.links.close)
         self.links.tell_address(settings.now.contribution.address)
+        self.router = RouterPort(self.links.port, "UDP", self.identity.secret.seed, self.links.tell_opening)
+        stack.push_async_callback(self.router.close)
+        if settings.now.router:
+            self.router.start()
         if settings.now.port != self.links.port:
             settings.change(port=self.links.port)
         run_folder = self.folder / last_seconds.RUN_FOLDER

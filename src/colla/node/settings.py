@@ -55,6 +55,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port: _Port = DEFAULT_GATEWAY_PORT
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
+    router: bool = True
     ticket: str = ""
     peers: tuple[Peer, ...] = ()
     contribution: Contribution = GIVES_NOTHING

@@ -6,7 +6,7 @@ through `str()`. And one slowness of its Python binding, which copies outgoing b
 `_UniffiRustBufferBuilder.write` assigns byte by byte in a Python loop, which bounds sending to about 4 MB/s. The two
 methods are replaced by a `memmove`, only for versions of iroh that were seen to need it; any other version is left
 alone, slower at worst. A test looks at the original methods and fails once upstream no longer copies byte by byte:
-then `copy_faster` is to be deleted.
+then `copy_faster` is to be deleted. And that it opens ports at routers by itself: see `leave_routers_alone`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,15 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import logging
+import mmap
 import re
 import socket
 import struct
+import sys
+from functools import cache
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import iroh
@@ -26,6 +31,10 @@ from iroh import iroh_ffi
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
 
+logger = logging.getLogger("colla.links")
+
+SEARCH_AT, SEARCH_NOWHERE = b"239.255.255.250:1900", b"127.255.255.254:1901"
+"""Where iroh looks for routers, as its library spells it; and a place inside this computer, of as many letters."""
 SLOW_VERSIONS = ("1.2.0",)
 """The versions of `iroh` whose binding copies byte by byte."""
 PORT_TRIES_MAX = 8
@@ -58,6 +67,44 @@ def copy_faster() -> bool:
     return True
 
 
+@cache
+def leave_routers_alone() -> None:
+    """Keep iroh from opening ports by UPnP, on Linux.
+
+    It does so for every endpoint, also on loopback, never takes one back, and its binding has no switch for it (iroh#2871).
+    So the address at which it searches is overwritten, in this process's own copy of the library's constants.
+    """
+    if sys.platform != "linux":
+        return
+    protect = ctypes.CDLL(None).mprotect
+    protect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    changed = False
+    for line in Path("/proc/self/maps").read_text(errors="surrogateescape").splitlines():
+        span, rights, offset, *_, path = line.split(maxsplit=5)
+        if not path.endswith("/libiroh_ffi.so") or rights not in ("r--p", "r-xp"):
+            continue
+        begin, end = (int(one, 16) for one in span.split("-"))
+        before = mmap.PROT_READ | (mmap.PROT_EXEC if "x" in rights else 0)
+        for at in _places(Path(path), int(offset, 16), end - begin):
+            pages = (begin + at - at % mmap.PAGESIZE, at % mmap.PAGESIZE + len(SEARCH_AT))
+            if protect(*pages, before | mmap.PROT_WRITE) == 0:
+                ctypes.memmove(begin + at, SEARCH_NOWHERE, len(SEARCH_AT))
+                protect(*pages, before)
+                changed = True
+    if not changed:
+        logger.warning("iroh could not be kept from asking the router for a port of its own (UPnP)")
+
+
+def _places(library: Path, offset: int, length: int) -> list[int]:
+    """Where `SEARCH_AT` stands in that part. The file is read: reading what is loaded would keep all of it in memory."""
+    found = []
+    with library.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        at = offset - 1
+        while (at := content.find(SEARCH_AT, at + 1, offset + length)) >= 0:
+            found.append(at - offset)
+    return found
+
+
 class _OnePort(iroh.Preset):
     """The minimal preset, listening on the given sockets only."""
 
@@ -78,6 +125,7 @@ async def bind_endpoint(
     Raises `CollaError` with code `port_in_use` or `cannot_bind`.
     """
     copy_faster()
+    leave_routers_alone()
     for _ in range(PORT_TRIES_MAX if port == 0 else 1):
         chosen = port or _free_port(bind_host)
         try:

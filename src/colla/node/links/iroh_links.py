@@ -44,6 +44,7 @@ from colla.node.links.link import (
     Link,
 )
 from colla.node.links.reachability import Reachability
+from colla.node.links.router_port import Opening
 
 logger = logging.getLogger("colla.links")
 
@@ -701,6 +702,10 @@ class IrohLinks:
     def tell_address(self, address: str) -> None:
         """The owner says where others reach this node: `name` or `name:port`; empty takes it back."""
         self._reachability.tell_address(address)
+
+    def tell_opening(self, opening: Opening) -> None:
+        """What the home's router does for this node's port from now on."""
+        self._reachability.tell_opening(opening)
 
     # -- dialling ---------------------------------------------------------------------------------------
 

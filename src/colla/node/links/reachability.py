@@ -2,7 +2,7 @@
 
 A computer cannot see whether a router stands before it and lets others in: a global address may lie behind a firewall, a
 private one may have a port forwarded to it. So it counts as *reachable* when the owner says so, when it has a global
-IPv4 address of its own, or when somebody got through from the Internet to whom no packet had gone before.
+IPv4 address of its own, when its router opened a port at one, or when somebody got through from the Internet to whom no packet had gone before.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import iroh
 
 from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import is_public, join, own_ips, relay_url, sort_targets, with_port
+from colla.node.links.router_port import Opening
 
 RELAY_ONLINE_TIMEOUT_S = 5.0
 RELAYS_MAX = 8
@@ -33,6 +34,7 @@ class Reachability:
         """`changed` is called when `addresses` or `reachable` says something new, except of own interfaces."""
         self._changed = changed
         self._told = ""
+        self._opening = Opening()
         self._proven_for: tuple[str, ...] = ()
         """This computer's own addresses when somebody got through: elsewhere, nothing is proven."""
         self._endpoint: iroh.Endpoint | None = endpoint
@@ -64,15 +66,16 @@ class Reachability:
             own = (join(self._bind_host, self._port),)
         home = here.relay_url()
         relayed = (RELAY_PREFIX + home,) if home is not None and self._online and home in self._relays else ()
-        told = (self._told,) if self._told else ()
-        direct = tuple(dict.fromkeys((*told, *self._external, *own)))[: TOLD_MAX - len(relayed)]
+        opening = self._opening
+        best = (self._told, opening.address, opening.address6, *self._external, opening.guess)
+        direct = tuple(dict.fromkeys((*filter(None, best), *own)))[: TOLD_MAX - len(relayed)]
         found = (*direct, *relayed)
         # A computer without any network can still be reached by the other nodes on it.
         return found or (join("127.0.0.1", self._port),)
 
     def reachable(self) -> bool:
         """Whether anybody gets through to this node unasked, as far as is known."""
-        if self._told:
+        if self._told or self._opening.address:
             return True
         own, _ = own_ips()
         return any(is_public(ip) and ":" not in ip for ip in own) or (bool(own) and own == self._proven_for)
@@ -89,6 +92,11 @@ class Reachability:
         if told != self._told:
             self._told = told
             self._changed()
+
+    def tell_opening(self, opening: Opening) -> None:
+        """See `IrohLinks.tell_opening`."""
+        self._opening = opening
+        self._changed()
 
     def relays(self) -> tuple[str, ...]:
         """The relays in use."""
