@@ -61,6 +61,7 @@ async def test_from_nothing_to_a_site(tmp_path: Path) -> None:
         bwrap.unlink()
         assert "warning" not in await asyncio.to_thread(colla, attic, "deploy", str(site))
         assert await page(attic, "site") == "hello"
+        assert "warning" not in await asyncio.to_thread(colla, attic, "status")
         await eventually(runs_programs)
     finally:
         attic.unplug()

@@ -76,6 +76,7 @@ async def _status(call: Call[None]) -> types.StatusReport:
             name = core.shown_name(existing)
             warnings.append(f"{name} has stopped: {former.text} `colla adopt {name}` lets it run on.")
     warnings += renewals(core)
+    alone = len(core.membership.nodes()) == 1
     for service in services:
         running = len(service.locations)
         if service.active and service.secrets_missing:
@@ -83,7 +84,7 @@ async def _status(call: Call[None]) -> types.StatusReport:
             warnings.append(
                 f"{service.name} waits for its secrets: `colla secret set {service.name} {missing}`."
             )
-        elif service.active and running < service.replicas_wanted:
+        elif service.active and running < (1 if alone else service.replicas_wanted):
             warnings.append(
                 f"{service.name}: {running} of {service.replicas_wanted} replicas run"
                 f" (`colla why {service.name}` tells why)."
