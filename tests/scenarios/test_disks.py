@@ -9,6 +9,7 @@ from colla.core.contract.effects import LaunchReplica, Persist, StopReplica
 from colla.core.contract.events import MessageReceived
 from colla.core.services.locating import LocateService
 from colla.core.services.messages import Offer
+from colla.core.talk.happenings import TraceCommand
 from colla.model.contribution import AgentKind
 from colla.sim.computer import Observer
 from colla.sim.disk import DiskSpeed
@@ -130,6 +131,7 @@ def test_a_lone_computer_with_a_full_disk_serves_on(new_scenario):
     full.disk.fill()
     answer(group, full, group.creation("mine", full))
     group.run(300.0)
+    assert answer(group, full, TraceCommand(full.node, web, ("env",))).code == "disk_full"
     answer(group, full, LocateService(web))
     assert [one.replica for one in full.core.user.locations(web)] == running
     full.disk.free()

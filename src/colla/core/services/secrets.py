@@ -323,7 +323,9 @@ class Confidant:
 
     @hears(KeysErrand)
     def errand(self, peer: NodeId, errand: KeysErrand, now: Instant) -> None:
-        """A master wants another computer to be given keys."""
+        """A master wants another computer to be given keys. None is given without a trace on the disk."""
+        if self._setting.outbox.disk_full:
+            return
         service = self._setting.catalogue.service(errand.service)
         if service is None or not service.active or not self._is_master(errand.service, peer, now):
             return

@@ -205,6 +205,9 @@ class TraceCommand(Request, frozen=True):
     service: ServiceId
     command: tuple[str, ...]
 
+    def needs_disk(self) -> bool:
+        return True
+
 
 class FollowingDue(Timer, frozen=True):
     """A request for events was held back for long enough. Stale once it is answered."""
