@@ -163,3 +163,17 @@ def test_each_key_that_is_given_away_is_an_event_once():
     given = [one for one in events if one.kind == "keys_given" and one.author == owner.node]
     assert sorted(one.about_node for one in given) == sorted(3 * [one.node for one in runners])
     assert all(one.service == service and "PASSWORD" in one.text for one in given)
+
+
+def test_no_key_is_given_while_a_full_disk_could_keep_no_trace_of_it():
+    group, service = shop(Election.HASHING, nodes=2, replicas=1)
+    owner, runner = group.computers
+    group.crash(runner)
+    set_secrets(group, service, PASSWORD="one")
+    owner.disk.fill()
+    owner.ask(group.creation("more", owner))
+    group.restart(runner)
+    group.run(40.0)
+    assert not all_have(group, service, 1, PASSWORD="one")
+    owner.disk.free()
+    group.until(lambda: all_have(group, service, 1, PASSWORD="one"), 90.0, "it runs")

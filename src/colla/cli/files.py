@@ -237,7 +237,11 @@ async def check(here: Here) -> None:
 
 
 def _verdict(damaged: int) -> str:
-    return f"{damaged} damaged, fetched again from others" if damaged else "all as they should be"
+    return (
+        f"{damaged} damaged; `colla doctor` tells what, and whether it is mended"
+        if damaged
+        else "all as they should be"
+    )
 
 
 async def _followed(here: Here, client: Client, transfer: str, text: str, work: Awaitable[T]) -> T:

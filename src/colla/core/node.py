@@ -63,6 +63,7 @@ from colla.core.objects.requests import ObjectRequests
 from colla.core.presence.last_seen import GroupAgent
 from colla.core.presence.messages import PRESENCE_MESSAGES
 from colla.core.presence.neighbours import Introductions
+from colla.core.presence.oddities import Clocks
 from colla.core.presence.presence import Presence
 from colla.core.records.book import RecordBook
 from colla.core.records.sessions import Meetings, Sessions
@@ -226,6 +227,7 @@ class Core:
             setting, holdings, self.names, placing, counting, writes, shares, self.programs
         )
         self.group = GroupAgent(setting)
+        self.clocks = Clocks(setting)
         self.administration = MemberRequests(
             setting, self.membership, self.admission, self.administering, self.book, writes, self.presence
         )
@@ -263,6 +265,7 @@ class Core:
             self.repository,
             self.repository.keeping,
             self.group,
+            self.clocks,
             self.objects,
             self.mailbox,
             self.happenings,

@@ -62,9 +62,15 @@ def read_whole(path: Path, *, from_disk: bool = False) -> bytes:
     """The bytes of a file. `from_disk`: the system forgets first what it remembers of it, where it can be told so."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     with os.fdopen(descriptor, "rb", buffering=0) as file:
-        if from_disk and hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        if from_disk:
+            forget_cached(descriptor)
         return file.read()
+
+
+def forget_cached(descriptor: int) -> None:
+    """The next read of the file asks the disk, where the system can be told so."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def sync_folder(folder: Path) -> None:

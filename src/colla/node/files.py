@@ -54,6 +54,7 @@ from colla.model.service import Hidden, WrappedKey
 from colla.node.object_store import (
     ChunkNotHeld,
     CorruptChunk,
+    FetchFailed,
     ObjectIncomplete,
     ObjectStore,
     Progress,
@@ -346,7 +347,8 @@ class Files:
     async def get(self, order: GetOrder) -> Version:
         """Bring the object here and write it to `target`; returns what was got.
 
-        Raises `CollaError`: `not_found`, `not_recipient`, `target_exists`, `fetch_failed`, `quota_exceeded`, `disk_full`.
+        Raises `CollaError`: `not_found`, `not_recipient`, `target_exists`, `fetch_failed`, `object_lost`,
+        `quota_exceeded`, `disk_full`.
         """
         version = self.version(order.name, order.object)
         key = self._content_key(order.name, version)
@@ -401,8 +403,11 @@ class Files:
 
         try:
             fetched = await self._fetches.fetch(version.object, holders, transfer.progressed)
-        except BaseException:
+        except BaseException as error:
             self._post(RemnantLeft(version.object))
+            nothing_came = isinstance(error, FetchFailed) and not any(one.chunks for one in error.holders)
+            if nothing_came and not found.holders.get(version.object):
+                raise core.repository.loss(version.object) from error
             raise
         self._post(ObjectStored(version.object, fetched.size))
 

@@ -18,11 +18,12 @@ from random import SystemRandom
 import msgspec
 
 from colla.client.home import LEFT_FOLDER, groups
-from colla.core.contract.effects import Durable
+from colla.core.contract.effects import Durable, Notice, StoreRecord
 from colla.core.contract.events import Request
 from colla.core.contract.time import Instant
 from colla.core.contract.views import Election
 from colla.core.members.admission import CLOCKS_DIFFER, PASSING_CODES
+from colla.core.members.facts import group_id_of
 from colla.core.members.founding import found
 from colla.core.members.requests import JoinGroup
 from colla.core.members.tickets import TicketText, read_ticket
@@ -94,6 +95,7 @@ def found_group(
         settings = Settings(
             group=founded.group.hex(),
             group_name=name,
+            node=node.public.hex(),
             node_name=node_name,
             member_name=member_name,
             port=port,
@@ -147,13 +149,13 @@ def prepare_join(
     )
     unfinished = _unfinished(home, settings.group)
     if unfinished is not None:
-        write_settings(unfinished, settings)
+        write_settings(unfinished, msgspec.structs.replace(settings, node=read_settings(unfinished).node))
         return unfinished
     name = _free_name(home, ticket.group_name)
     with _new_folder(home, name) as folder:
         make_key(folder, MEMBER_KEY)
-        make_key(folder, NODE_KEY)
-        write_settings(folder, settings)
+        node = make_key(folder, NODE_KEY)
+        write_settings(folder, msgspec.structs.replace(settings, node=node.public.hex()))
     return home / name
 
 
@@ -181,27 +183,47 @@ def ticket_in(lines: Iterable[str]) -> str:
     return text
 
 
-def add_founding(folder: Path, group: GroupId, durable: Durable) -> None:
-    """Add the founder's first records, if this node founded the group, to what the database has.
+def add_founding(
+    folder: Path, group: GroupId, durable: Durable, notify: Callable[[Notice], None]
+) -> list[StoreRecord]:
+    """Let the founding file, if this node founded the group, and the database mend each other.
 
-    Raises `CollaError("damaged")`: without them a group whose only computer this is would be lost in silence.
+    What the database lacks is added to `durable`, and returned to be written there. Raises `CollaError("damaged")` when
+    neither has the founding: a group whose only computer this is would be lost in silence.
     """
     path = folder / FOUNDING
     if not path.exists():
-        return
+        return []
     try:
-        records = msgspec.msgpack.decode(path.read_bytes(), type=list[SignedRecord])
-        for signed in records:
-            open_record(group, signed)
-    except (*UNDECODABLE, ValueError):
-        raise CollaError(
-            "damaged",
-            f"{path} is damaged.",
-            "Restore it from a backup. Where the group has other computers: put it and group.db away, start, and "
-            "`colla connect` to one of them.",
-        ) from None
+        records = _foundings(group, msgspec.msgpack.decode(path.read_bytes(), type=list[SignedRecord]))
+    except UNDECODABLE:
+        records = []
+    if not records:
+        held = [signed for (topic, _), signed in durable.records.items() if topic == TOPIC_MEMBERSHIP]
+        records = _foundings(group, held)
+        if not records:
+            raise CollaError(
+                "damaged",
+                f"{path} is damaged, and the database does not have what it said.",
+                "Restore it from a backup. Where the group has other computers: put it and group.db away, start, and "
+                "`colla connect` to one of them.",
+            )
+        replace_file(path, msgspec.msgpack.encode(records))
+        notify(Notice("founding_mended", f"{path} was damaged, and was written anew from the database."))
+    writes = [StoreRecord(TOPIC_MEMBERSHIP, slot_of(signed), signed) for signed in records]
+    lacking = [write for write in writes if (write.topic, write.slot) not in durable.records]
+    durable.apply(lacking)
+    return lacking
+
+
+def _foundings(group: GroupId, records: list[SignedRecord]) -> list[SignedRecord]:
+    """Those that are genuine, and found this group."""
+    sound = []
     for signed in records:
-        durable.records.setdefault((TOPIC_MEMBERSHIP, slot_of(signed)), signed)
+        with contextlib.suppress(*UNDECODABLE, ValueError):
+            if group_id_of(open_record(group, signed).body) == group:
+                sound.append(signed)
+    return sound
 
 
 class Joining:

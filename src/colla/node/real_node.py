@@ -48,7 +48,7 @@ from colla.node.attached_programs import AttachedPrograms
 from colla.node.chores import Chores
 from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
-from colla.node.findings import DISK_FULL
+from colla.node.findings import DISK_FULL, Damages
 from colla.node.group_folder import Joining, add_founding
 from colla.node.last_seconds import LastSeconds
 from colla.node.links import LinkStream
@@ -69,7 +69,7 @@ from colla.node.replica_questions import QUESTION_STREAM, ReplicaQuestions
 from colla.node.replicas import Replicas
 from colla.node.runner import Asking, NodePerformer, Runner, now
 from colla.node.service_access import TUNNEL_STREAM, GatewayDoors, NodeResolver, NodeTunnels
-from colla.node.settings import MEMBER_KEY, NODE_KEY, KeptSettings, read_key
+from colla.node.settings import MEMBER_KEY, KeptSettings, read_key, read_node_key
 
 log = logging.getLogger(__name__)
 
@@ -96,8 +96,9 @@ class Node:
         self.folder = folder
         self.settings = KeptSettings(folder)
         group = GroupId(bytes.fromhex(self.settings.now.group))
-        self.identity = Identity(group, read_key(folder, NODE_KEY))
+        self.identity = Identity(group, read_node_key(folder, self.settings.now))
         self.notices = Notices()
+        self.damages = Damages(self.notices.tell)
         self.runner = Runner()
         self.asking = Asking(self.runner)
         self.started_s = time.time()
@@ -197,8 +198,8 @@ class Node:
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
         listed = self.objects.list_objects()
         durable = self.store.load()
-        add_founding(self.folder, self.identity.group, durable)
-        return Core(
+        founding = add_founding(self.folder, self.identity.group, durable, self.notices.tell)
+        core = Core(
             self.identity,
             Config(),
             SystemRandom(),
@@ -211,6 +212,9 @@ class Node:
             disk_full=disk_full,
             start_before=start_before,
         )
+        if founding:
+            core.outbox.persist(*founding)
+        return core
 
     def _agents_failed(self, why: CollaError) -> None:
         self.asking.refuse_all(why)
@@ -254,6 +258,7 @@ class Node:
             spawn(self._meet_contacts())
             spawn(self._discover())
             spawn(self._watch_room())
+            spawn(self.damages.keep_verifying(self.replicas))
             await self.gateway.open_own(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(gives.gateway)
             await self.relaying.start(gives.relay)
@@ -430,9 +435,9 @@ class Node:
                 await self.files.reseal_for_newcomers()
 
     def _damaged(self, damage: Damage) -> None:
+        self.damages.found(damage)
         if not self._opened:
             # Found while the disk is opened: such objects do not count as held when the agents start.
-            log.warning("damaged on this disk: %s", damage.why)
             return
         for object_id in damage.objects:
             self.runner.post(ObjectDamaged(object_id, damage.why))

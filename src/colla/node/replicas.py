@@ -41,7 +41,7 @@ from colla.core.contract.events import (
 from colla.environments import protocol
 from colla.environments.executor_side import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.model.errors import CollaError
-from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId, parse_hex, short
+from colla.model.ids import RANDOM_ID_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex, short
 from colla.model.service import SignedSpecification
 from colla.node.object_store import ObjectStore
 
@@ -54,6 +54,8 @@ REST_AFTER_S = 30.0
 """A program of our own that ran nothing at two looks so far apart gives its memory back."""
 ANSWER_WAIT_S = 0.7
 """How long a node that stops waits for an answer of an environment."""
+DAMAGED_GRACE_S = 5.0
+"""The time to end for a replica whose files are damaged."""
 PROGRESS_EVERY_S = 5.0
 """How often the log is told of a preparation that takes long."""
 
@@ -443,6 +445,33 @@ class Replicas:
         self._post(EnvironmentsChanged(self.kinds(), isolation, unbounded))
 
     # -- files ----------------------------------------------------------------------------------------------
+
+    async def verify(self) -> list[ObjectId]:
+        """Read the artifacts that replicas run from. Replicas of damaged ones end, as if by themselves; returns their objects."""
+        using: dict[Path, list[ReplicaId]] = {}
+        for replica, known in self._known.items():
+            if replica in self._endpoints:
+                using.setdefault(self._artifacts / known.kind / known.object, []).append(replica)
+        damaged = []
+        for path, replicas in using.items():
+            object_id = ObjectId(bytes.fromhex(path.name))
+            try:
+                sound = await self._store.verify_materialised(object_id, path)
+                # An artifact goes with its last replica, also while it is read.
+                if not sound and any(replica in self._endpoints for replica in replicas):
+                    damaged.append(object_id)
+                    for replica in replicas:
+                        await self._end_damaged(replica)
+            except CollaError as error:
+                log.warning("verifying %s: %s", path, error)
+        return damaged
+
+    async def _end_damaged(self, replica: ReplicaId) -> None:
+        stopped = await self.stop(StopReplica(0, replica, DAMAGED_GRACE_S))
+        if isinstance(stopped, StopFailed):
+            log.warning("replica %s cannot be stopped: %s", short(replica), stopped.why)
+        else:
+            self._post(ReplicaExited(replica, "its files on this disk were damaged"))
 
     async def _artifact(self, specification: SignedSpecification) -> Path:
         path = self._artifacts / specification.environment / specification.object.hex()

@@ -51,6 +51,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     group_name: str
     node_name: str
     member_name: str = ""
+    node: str = ""
     port: _Port = 0
     gateway_port: _Port = DEFAULT_GATEWAY_PORT
     gateway_port_fixed: bool = False
@@ -141,6 +142,18 @@ def read_key(folder: Path, name: str) -> SecretKey:
             f"The key in {path} is missing or damaged.",
             "Restore it from a backup, or join again as a new computer.",
         ) from None
+
+
+def read_node_key(folder: Path, settings: Settings) -> SecretKey:
+    """The node's own key. Any 32 bytes are a key: raises `CollaError("bad_key")` also for another than the settings name."""
+    key = read_key(folder, NODE_KEY)
+    if settings.node not in ("", key.public.hex()):
+        raise CollaError(
+            "bad_key",
+            f"The key in {folder / NODE_KEY} is not the one of this computer, as `node` in {SETTINGS_NAME} names it.",
+            "Restore it from a backup, or move the folder away and join again as a new computer.",
+        )
+    return key
 
 
 def make_key(folder: Path, name: str) -> SecretKey:

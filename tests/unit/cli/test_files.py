@@ -153,7 +153,7 @@ def test_sharing_and_checking(colla: Colla, node: Any) -> None:
         "POST objects/check", types.CheckAnswer(10, 5_000_000, 0), types.CheckAnswer(10, 5_000_000, 2)
     )
     assert colla("object", "check").stdout == "10 pieces, 4.77 MiB: all as they should be\n"
-    assert "2 damaged, fetched again" in colla("object", "check").stdout
+    assert "2 damaged; `colla doctor`" in colla("object", "check").stdout
 
 
 def test_rm_alone_still_eliminates_services(colla: Colla, node: Any, samples: Any) -> None:

@@ -132,10 +132,10 @@ def test_a_key_is_for_its_owner_only(tmp_path: Path) -> None:
 
 def test_the_founders_records_are_added_where_the_database_lacks_them(folder: Path) -> None:
     durable = Durable()
-    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable)
+    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable, print)
     assert durable.records and all(topic == TOPIC_MEMBERSHIP for topic, _ in durable.records)
     before = dict(durable.records)
-    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable)
+    add_founding(folder, GroupId(bytes.fromhex(read_settings(folder).group)), durable, print)
     assert durable.records == before
 
 
@@ -153,7 +153,11 @@ def test_damaged_founding_records_do_not_lose_the_group_in_silence(folder: Path,
             data.clear()
         case _:
             group = bytes(32)
+    sound, durable = path.read_bytes(), Durable()
+    own = GroupId(bytes.fromhex(read_settings(folder).group))
+    assert add_founding(folder, own, durable, print), "the database is to have them too"
     path.write_bytes(data)
     with pytest.raises(CollaError) as caught:
-        add_founding(folder, GroupId(group), Durable())
+        add_founding(folder, GroupId(group), Durable(), print)
     assert caught.value.code == "damaged" and caught.value.hint
+    assert not add_founding(folder, own, durable, print) and path.read_bytes() == sound

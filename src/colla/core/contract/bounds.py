@@ -186,6 +186,12 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     """A watcher that did not answer is watched for so long by whoever asked it."""
     quiet_s: float = 30.0
     """Who suspected a node wrongly, and still does not hear it, says no more of it for so long."""
+    clock_interval_s: float = 600.0
+    clock_wrong_s: float = 120.0
+    """People are told of neighbours' clocks that differ by more; they are compared every `clock_interval_s`."""
+    twin_returns: int = 6
+    twin_quiet_s: float = 300.0
+    """A key runs twice when its lives took turns `twin_returns` times, never so long apart."""
     table_interval_s: float = 30.0
     """Between comparisons of the whole table of who is here with anybody."""
     table_again_s: float = 2.0
@@ -340,6 +346,8 @@ class CopiesConfig(msgspec.Struct, frozen=True):
     surplus_kept_s: float = 3600.0
     """A copy on a node that need not hold one goes when the others have been enough for so long."""
     healers_asked_max: int = 16
+    lost_after_start_s: float = 10.0
+    """No object is called lost sooner after a start while computers are away: they may not have been met yet."""
     counts_open_max: int = 64
     counted_per_request_max: int = 4096
 

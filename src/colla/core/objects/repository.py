@@ -2,7 +2,8 @@
 
 Every node that holds a referenced object or a part of it periodically, and soon after presence changes, counts its copies;
 `CopyRepair` says what follows. What is here in part only, because it turned out damaged or a fetch broke off, is fetched
-again from the others, at once when damage is found and at every count until it is whole.
+again from the others, at once when damage is found and at every count until it is whole. When that fails and nobody
+says that it holds the object, people are told that it is lost.
 
 Counting goes on whatever the owner gives: an object that no repository agent holds (it was put before any was known, or all
 of them lost it) is offered to them by whoever still has it.
@@ -18,6 +19,7 @@ from colla.core.contract.effects import ForgetObject
 from colla.core.contract.events import (
     CatalogueChanged,
     ContributionChanged,
+    FetchFailed,
     NamesChanged,
     ObjectDamaged,
     ObjectFetched,
@@ -47,9 +49,13 @@ from colla.core.objects.copies import (
 from colla.core.objects.names import Names
 from colla.core.services.catalogue import KIND_SPEC, authorised, decode_spec
 from colla.model.contribution import AgentKind
-from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short
 from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP, Key
 from colla.model.service import SignedSpecification
+
+NAMED_MAX = 3
+"""Computers, services or files that one sentence names."""
 
 
 class RepositoryAgent:
@@ -79,6 +85,25 @@ class RepositoryAgent:
         )
         self._epoch = 0
         self._counts = 0
+        self._lost: dict[ObjectId, None] = {}
+
+    def lost(self) -> list[ObjectId]:
+        """The objects that are needed, and could be had from nobody when they were sought last."""
+        return [one for one in self._lost if not self._holdings.holds(one) and self._references.names_of(one)]
+
+    def loss(self, object_id: ObjectId) -> CollaError:
+        """What people are told of such a one (`object_lost`)."""
+        setting = self._setting
+        away = [info.name for info in setting.membership.nodes() if not setting.presence.is_present(info.id)]
+        named = ", ".join(away[:NAMED_MAX])
+        first = f"Switch on computers that may have it ({named}), or bring" if away else "Bring"
+        command = "colla deploy" if object_id in self._references.of_services() else "colla put"
+        text = f"No computer that is here has a whole copy of {self.called(object_id)}."
+        return CollaError("object_lost", text, f"{first} it again from the original: `{command}`.")
+
+    def called(self, object_id: ObjectId) -> str:
+        """How people know the object."""
+        return ", ".join(self._references.names_of(object_id)[:NAMED_MAX]) or f"the object {short(object_id)}"
 
     @hears(RoundBegan)
     def look_after(self, now: Instant) -> None:
@@ -129,7 +154,24 @@ class RepositoryAgent:
         if size_bytes is not None:
             self._heal(object_id, size_bytes, now)
 
+    @hears(FetchFailed)
+    def not_fetched(self, request: int, object_id: ObjectId, why: str, now: Instant) -> None:
+        """Is it anywhere?"""
+        self._counting.begin((object_id,), self._sought, now)
+
     # Inside.
+
+    def _sought(self, holders: Holders, now: Instant) -> None:
+        """What cannot be brought here was counted."""
+        setting = self._setting
+        own = setting.presence.entry(setting.me)
+        early = own is None or now.boot_s - own.since_s < self._config.lost_after_start_s
+        if early and len(setting.presence.present()) < len(setting.membership.nodes()):
+            return
+        for object_id, nodes in holders.items():
+            if not nodes and object_id not in self._lost and self._references.names_of(object_id):
+                self._lost[object_id] = None
+                setting.outbox.notify("object_lost", str(self.loss(object_id)))
 
     def _excess_bytes(self) -> int:
         return self._holdings.bytes_given() - self._given_bytes()
@@ -157,6 +199,7 @@ class RepositoryAgent:
         """A count is over. One that a newer one overtook is of no use."""
         if count != self._counts:
             return
+        self._lost = {one: None for one in self.lost() if not holders.get(one)}
         services = self._references.of_services()
         sizes = self._references.objects()
         beyond = self._shares.beyond()
@@ -175,6 +218,8 @@ class RepositoryAgent:
             holders = others[: self._config.healers_asked_max]
             nonce = self._setting.outbox.new_id()
             self.keeping.asked(self._setting.me, KeepCopy(object_id, size_bytes, holders, nonce), now)
+        if object_id not in self.keeping.wanted():
+            self._counting.begin((object_id,), self._sought, now)
 
 
 class References:
@@ -202,6 +247,12 @@ class References:
         if contents != self._contents:
             self._contents, self._of_services = contents, self._look()
         return self._of_services
+
+    def names_of(self, object_id: ObjectId) -> list[str]:
+        """The services that run from it and the paths that lead to it now, as parts of a sentence."""
+        services = [one for one in self._catalogue.services() if one.specification.object == object_id]
+        paths = [entry.path for entry in self._names.entries() if entry.current.object == object_id]
+        return [f"the service {one.name}" for one in services] + [repr(path) for path in paths]
 
     def _look(self) -> dict[ObjectId, int]:
         return {one.object: one.object_bytes for one in self._specifications()}

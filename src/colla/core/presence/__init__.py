@@ -5,5 +5,6 @@ neighbours   who watches whom, who was heard when, the links to them
 knowledge    the table of who is here, and how news of it spreads
 echoes       whether a peer hears this node
 last_seen    when each was last here, for people
+oddities     a clock that is wrong, a key that runs twice, for people
 messages     what nodes say to each other about it
 """

@@ -67,6 +67,7 @@ from colla.core.presence.messages import (
     signature_holds,
 )
 from colla.core.presence.neighbours import Links, Neighbours, Pairs
+from colla.core.presence.oddities import Twins
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId
 
@@ -114,6 +115,8 @@ class Presence:
         self._changes: list[PresenceChange] = []
         self._told_s: dict[NodeId, float] = {}
         self._started_s = 0.0
+        self._began_ms = 0
+        self.twins = Twins(config, outbox, membership)
         self._late_s = NEVER
         self._rhythm = rhythm
         self._next_beat_s = 0.0
@@ -171,7 +174,7 @@ class Presence:
 
     def start(self, now: Instant) -> list[PresenceChanged]:
         """The node starts: announce it, and dial all peers at once."""
-        self._started_s = now.boot_s
+        self._started_s, self._began_ms = now.boot_s, now.wall_ms
         self._announce(now)
         self._links.dial_all([node.id for node in self._membership.nodes()], now)
         if self._rhythm.given:
@@ -352,7 +355,9 @@ class Presence:
             self._version,
             self._reachable,
             self._own.disk_full,
+            self._began_ms,
         )
+        self.twins.announced(self._identity.node, self._began_ms, now)
         signed = sign_announcement(self._identity, announcement)
         self._table.announce(announcement, signed, now.boot_s)
         self._gossip.begin(self._identity.node, None, signed, now)
@@ -375,6 +380,7 @@ class Presence:
         other = row is not None and version == row.version and signed != row.signed
         if node == self._identity.node:
             if (version > self._at or other) and signature_holds(self._identity.group, announcement, signed):
+                self.twins.announced(node, announcement.began_ms, now)
                 self._refute(version, now)
             return
         if row is not None and version <= row.version:
@@ -389,6 +395,7 @@ class Presence:
         if not signature_holds(self._identity.group, announcement, signed):
             self.rejected += 1
             return
+        self.twins.announced(node, announcement.began_ms, now)
         appeared = row is None or not row.here or announcement.start > row.version[0]
         # A start that could not be written down has the number of the next one.
         appeared |= row is not None and row.entry.announcement.disk_full != announcement.disk_full

@@ -178,7 +178,7 @@ def _environment(node: NodeParts, kind: str, command: tuple[str, ...]) -> types.
 def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
     """Health and connections as this node sees them."""
     core = node.core
-    lines = _connections(node) + _reachability(node) + findings(core)
+    lines = _connections(node) + _reachability(node) + findings(core) + node.damages.lines(core, node.objects)
     for kind in core.contribution.environments:
         if kind in node.replicas.kinds():
             lines.append(types.DoctorLine("ok", f"environment {kind}", "It is attached and works."))

@@ -48,7 +48,7 @@ async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
     )
 
 
-@routes.post("objects/get", "not_found", "disk_full")
+@routes.post("objects/get", "not_found", "object_lost", "disk_full")
 async def _get(call: Call[types.GetRequest]) -> types.GetAnswer:
     """Write a named object to a file or folder of this computer."""
     body = call.body
@@ -166,9 +166,10 @@ async def _share(call: Call[types.ShareRequest]) -> types.NamedAnswer:
 
 @routes.post("objects/check")
 async def _check(call: Call[types.CheckRequest]) -> types.CheckAnswer:
-    """Read everything that is stored on this computer now; damage is mended from other computers."""
+    """Read everything that is stored or served on this computer now; damage is mended from other computers."""
     checked = await call.node.files.check(call.body.transfer)
-    return types.CheckAnswer(checked.chunks, checked.size, checked.damaged)
+    served = await call.node.damages.verify_served(call.node.replicas)
+    return types.CheckAnswer(checked.chunks, checked.size, checked.damaged + served)
 
 
 @routes.get("transfers")

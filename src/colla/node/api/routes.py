@@ -41,6 +41,7 @@ from colla.model.service import Service
 from colla.node.attached_programs import AttachedPrograms
 from colla.node.durable_files import replace_file
 from colla.node.files import Files
+from colla.node.findings import Damages
 from colla.node.group_folder import Joining
 from colla.node.links import Links
 from colla.node.links.relays import Relaying
@@ -103,6 +104,7 @@ class NodeParts(Protocol):
     settings: KeptSettings
     notices: Notices
     objects: ObjectStore
+    damages: Damages
     files: Files
     forwards: Forwards
     gateway: GatewayDoors

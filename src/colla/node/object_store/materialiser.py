@@ -17,6 +17,7 @@ judged like any other foreign folder.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import threading
@@ -50,7 +51,7 @@ from colla.model.manifest import (
     file_slices,
 )
 from colla.model.sealing import TAG_BYTES, ContentCipher, UnsealError
-from colla.node.durable_files import disk_errors, remove_tree, write_all
+from colla.node.durable_files import disk_errors, forget_cached, remove_tree, write_all
 from colla.node.object_store.shelf import Shelf
 
 MARK_BYTES_MAX = 64 * 1024
@@ -135,6 +136,20 @@ class Materialiser:
             )
             self._mark_path(target).unlink(missing_ok=True)
 
+    def verify(self, object_id: ObjectId, target: Path) -> bool:
+        """Compare the bytes, whatever the mark says; files that were added do not matter. A damaged target loses its mark."""
+        target = Path(os.path.abspath(target))  # noqa: PTH100
+        with disk_errors(target):
+            try:
+                sound = self._has_files(object_id, target, None)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                sound = False
+            if not sound:
+                self._mark_path(target).unlink(missing_ok=True)
+        return sound
+
     def remove(self, target: Path) -> None:
         """Remove a target, read-only or not; nothing happens if it is not there."""
         target = Path(os.path.abspath(target))  # noqa: PTH100
@@ -187,7 +202,13 @@ class Materialiser:
 
     def _is_intact(self, object_id: ObjectId, target: Path) -> bool:
         """Whether the target is exactly the object: no file missing, changed or added."""
-        unchanged_since_ns = self._written_this_boot(object_id, target)
+        if not self._has_files(object_id, target, self._written_this_boot(object_id, target)):
+            return False
+        manifest = self._shelf.manifest(object_id)
+        there = sum(len(names) for _, _, names in os.walk(target))
+        return isinstance(manifest, FileManifest) or there == file_count(manifest)
+
+    def _has_files(self, object_id: ObjectId, target: Path, unchanged_since_ns: int | None) -> bool:
         manifest = self._shelf.manifest(object_id)
         if isinstance(manifest, FileManifest):
             size = content_size(manifest)
@@ -198,7 +219,7 @@ class Materialiser:
             files = [(target / entry.path, entry.size, entry.executable) for entry in folder.entries]
             if not _are_intact(files, folder.chunks, unchanged_since_ns):
                 return False
-        return sum(len(names) for _, _, names in os.walk(target)) == file_count(manifest)
+        return True
 
     def _written_this_boot(self, object_id: ObjectId, target: Path) -> int | None:
         path = self._mark_path(target)
@@ -272,6 +293,7 @@ def _same_bytes(paths: list[Path], chunks: tuple[Chunk, ...]) -> bool:
     chunk = next(expected, None)
     for path in paths:
         with path.open("rb") as file:
+            forget_cached(file.fileno())
             while data := file.read(CHUNK_BYTES_MAX):
                 buffer += data
                 while chunk is not None and len(buffer) >= chunk.size:

@@ -696,6 +696,10 @@ class ObjectStore:
             lambda: self._materialiser.give(object_id, target, replace=replace, write=write if key else None)
         )
 
+    async def verify_materialised(self, object_id: ObjectId, target: Path) -> bool:
+        """Whether the files that `materialise` made still have their bytes, read from the disk. Raises as `manifest`."""
+        return await self._run(lambda: self._materialiser.verify(object_id, target))
+
     async def remove_materialised(self, target: Path) -> None:
         """Remove what `materialise` made, although it is read-only."""
         await self._run(lambda: self._materialiser.remove(target))
