@@ -74,6 +74,7 @@ FOLDER = {
     "domains": "Domains under which contributed gateways serve it.",
     "stop_grace_s": "Seconds between SIGTERM and the end of the whole process tree.",
     "labels": 'Labels that a computer must have to run it, as `site = "home"`.',
+    "runs_on": "Who may run it, and so read its secrets, beside you: members, `computer:NAME`; or `mine`; or `any`. Left out: `any` for a new service, unchanged for one that exists.",
     "limits": "See `[limits]`.",
     "health": "See `[health]`.",
     "python": "See `[python]`.",

@@ -44,6 +44,10 @@ SecretsOption = Annotated[
     Path | None,
     typer.Option("--secrets", help="A file with lines NAME=VALUE: secrets, set before it starts."),
 ]
+WHO_HELP = "A member, or computer:NAME; or mine; or any."
+RunsOnOption = Annotated[
+    list[str] | None, typer.Option("--runs-on", help=f"Who may run it; repeat it. {WHO_HELP}")
+]
 DeployedArgument = Annotated[
     Path,
     typer.Argument(help="The folder of the service, a .wasm module, an image archive, or a Compose file."),
@@ -66,6 +70,7 @@ async def deploy(
         list[str] | None, typer.Option("--env", help="KEY=VALUE for the program; repeat it.")
     ] = None,
     secrets: SecretsOption = None,
+    who: RunsOnOption = None,
     inactive: Annotated[
         bool, typer.Option("--inactive", help="Create or change it, but do not activate it.")
     ] = False,
@@ -86,7 +91,7 @@ async def deploy(
     A folder with an index.html is a web site; one with a Procfile, an app.py or a package.json with a start command is a
     program; a .wasm file is a WebAssembly module (WASI, answering by CGI); an archive of `podman save` or `docker save`
     is a container; a Compose file is each of its services. A colla.toml in the folder says the rest: name, environment,
-    command, replicas, env, secrets, uses, public, domains, limits, health.
+    command, replicas, env, secrets, runs_on, uses, public, domains, limits, health.
     """
     from colla.client.compose import is_compose_file
     from colla.client.deploying import Said, plan_deploy
@@ -102,6 +107,7 @@ async def deploy(
         domains=tuple(domain or ()),
         env=understood(parse_pairs, env or [], "--env"),
         health_path=health,
+        runs_on=tuple(who or ()),
     )
     wait_s = timeout if wait and not inactive else None
     if is_compose_file(path):
@@ -147,7 +153,8 @@ async def _deploy(
         request = plan.request_for(stored.object, stored.size_bytes, held)
         written = await _tell_group(client, request, secrets)
         report = await client.service(written.name)
-        if report.secrets_missing:
+        _warn_of_no_dispatcher(here, report)
+        if report.secrets_missing or report.dispatcher_missing:
             wait_s = None
         if wait_s is not None:
             changed = before is not None and report.version != before.version
@@ -248,6 +255,18 @@ def _say_deployed(
         here.out.say(report.url)
 
 
+def _warn_of_no_dispatcher(here: Here, report: ServiceReport) -> None:
+    if report.dispatcher_missing:
+        here.out.warn(
+            f"No computer that is here and may run {report.name} carries a dispatcher: nothing starts or repairs it. "
+            f"Let one give it (`colla contribute`), or name others (`colla runs-on {report.name} MEMBER`)."
+        )
+
+
+def _runs_on_text(report: ServiceReport) -> str:
+    return "any member" if report.runs_on == ("any",) else list_text(report.runs_on)
+
+
 def _places(report: ServiceReport) -> str:
     return list_text(sorted(each.node_name for each in report.locations))
 
@@ -324,6 +343,7 @@ async def show(here: Here, name: ServiceArgument) -> None:
             ("public", "yes" if report.specification.public else "no"),
             ("domains", list_text(report.specification.domains)),
             *((("lacks secrets", list_text(report.secrets_missing)),) if report.secrets_missing else ()),
+            ("may run it", _runs_on_text(report)),
             ("master", report.master or "–"),
             ("replicas", _replicas_text(report)),
             *((f"on {each.node_name}", short_id(each.replica)) for each in report.locations),
@@ -362,6 +382,19 @@ async def scale(
         written = await client.scale(name, replicas)
         text = f"{written.name} shall have {count_text(replicas, 'replica')}"
         await _report_change(here, client, written, text, timeout if wait else None)
+
+
+async def runs_on(
+    here: Here, name: ServiceArgument, who: Annotated[list[str], typer.Argument(help=WHO_HELP)]
+) -> None:
+    """Say who may run a service of yours, and so read its secrets and its requests.
+
+    Your own computers always may. Who was named before is replaced. With `any`, every member can read it.
+    """
+    async with here.client() as client:
+        report = await client.service((await client.runs_on(name, who)).name)
+    here.out.result(report, f"{report.name} may be run, and its secrets read, by {_runs_on_text(report)}.")
+    _warn_of_no_dispatcher(here, report)
 
 
 async def _report_change(
@@ -477,6 +510,9 @@ def add(app: typer.Typer) -> None:
     declare(show, "colla show blog")
     declare(activate, "colla activate blog")
     declare(deactivate, "colla deactivate blog")
+    declare(
+        runs_on, "colla runs-on shop ben computer:attic", "colla runs-on shop mine", "colla runs-on blog any"
+    )
     declare(scale, "colla scale blog 5")
     declare(eliminate, "colla eliminate blog", "colla eliminate blog --yes")
     declare(eliminate, "colla rm blog", name="rm", hidden=True)

@@ -203,6 +203,11 @@ class Client:
         path = f"services/{_quoted(service)}/owner"
         return await self._call("POST", path, types.ChangedAnswer, types.OwnerRequest(member))
 
+    async def runs_on(self, service: str, who: Sequence[str]) -> types.WrittenAnswer:
+        """Let only these run the service (`types.RunsOnRequest`). Raises `CollaError` (`not_owner`, `not_found`, `bad_runs_on`)."""
+        path = f"services/{_quoted(service)}/runs-on"
+        return await self._call("POST", path, types.WrittenAnswer, types.RunsOnRequest(tuple(who)))
+
     async def delegate(self, service: str, members: Sequence[str]) -> types.ChangedAnswer:
         """Let these members change the service too. Raises `CollaError` (`not_owner`, `not_found`)."""
         path = f"services/{_quoted(service)}/delegates"

@@ -437,6 +437,7 @@ class _Service:
             said.activate,
             replicas is not None,
             files=self._configs(),
+            runs_on=said.runs_on,
         )
         return ComposeService(self._image(), plan, tuple(self.notes))
 

@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -216,6 +216,7 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
     labels: dict[str, str] = {}
+    runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     limits: LimitsSettings = LimitsSettings()
     health: HealthSettings = HealthSettings()
     python: PythonSettings = PythonSettings()
@@ -233,6 +234,7 @@ class Said(msgspec.Struct, frozen=True):
     domains: tuple[str, ...] = ()
     env: dict[str, str] = {}
     health_path: str | None = None
+    runs_on: tuple[str, ...] = ()
 
 
 NOTHING_SAID = Said()
@@ -254,6 +256,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The Python packages that have to travel with it."""
     files: tuple[AddedFile, ...] = ()
     """What an image shall have besides its own files."""
+    runs_on: tuple[str, ...] = ()
+    """Who may run it, by names that only the group knows."""
 
     def request_for(
         self, object_id: str, object_bytes: int, replicas_held: int | None = None
@@ -263,7 +267,9 @@ class DeployPlan(msgspec.Struct, frozen=True):
         `replicas_held` is what is wanted of the service now, if it exists: kept unless another number is asked for.
         """
         replicas = self.replicas if self.replicas_said or not replicas_held else replicas_held
-        return DeployRequest(self.specification, object_id, object_bytes, replicas, self.activate)
+        return DeployRequest(
+            self.specification, object_id, object_bytes, replicas, self.activate, self.runs_on
+        )
 
 
 def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
@@ -313,7 +319,15 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         packages = packages_wanted(path, content.top, settings.python)
     warnings = tuple(_warnings(path, content, environment))
     return DeployPlan(
-        path, recognised, specification, replicas, said.activate, asked is not None, warnings, packages
+        path,
+        recognised,
+        specification,
+        replicas,
+        said.activate,
+        asked is not None,
+        warnings,
+        packages,
+        runs_on=said.runs_on or settings.runs_on,
     )
 
 

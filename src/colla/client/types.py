@@ -168,6 +168,10 @@ class ServiceReport(msgspec.Struct, frozen=True):
     """Whether this computer's member may change it."""
     forsaken: bool = False
     """Its owner does not belong to the group any more: it runs on when somebody adopts it."""
+    runs_on: tuple[str, ...] = ("any",)
+    """Who may run it, as in `RunsOnRequest`; the owner stands by name."""
+    dispatcher_missing: bool = False
+    """No computer is here that may master it: nothing is started or repaired."""
 
 
 class WhyLineReport(msgspec.Struct, frozen=True):
@@ -249,6 +253,14 @@ class DeployRequest(msgspec.Struct, frozen=True):
     object_bytes: int
     replicas: int = 3
     activate: bool = True
+    runs_on: tuple[str, ...] = ()
+    """As in `RunsOnRequest`. Left out: as the specification names them, or as it is; a new service is any member's to run."""
+
+
+class RunsOnRequest(msgspec.Struct, frozen=True):
+    """Who may run a service beside its owner: `MEMBER` (or `member:MEMBER`) and `computer:COMPUTER`, by names or ids; or `mine`; or `any`."""
+
+    runs_on: tuple[str, ...]
 
 
 class WrittenAnswer(msgspec.Struct, frozen=True):

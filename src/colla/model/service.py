@@ -100,13 +100,17 @@ class Keeps(msgspec.Struct, frozen=True):
     bytes_max: _Bytes = 10 * 1024**3
 
 
+NAMED_MAX = 64
+"""Members, and computers, that may be named to run one service."""
+
+
 class RunsOn(msgspec.Struct, frozen=True):
     """Whose computers may run a service, beside its owner's: those of these members, and these ones, by their ids in
     hexadecimal digits; neither: any member's.
     """
 
-    members: Annotated[tuple[_Id, ...], Meta(max_length=64)] = ()
-    nodes: Annotated[tuple[_Id, ...], Meta(max_length=64)] = ()
+    members: Annotated[tuple[_Id, ...], Meta(max_length=NAMED_MAX)] = ()
+    nodes: Annotated[tuple[_Id, ...], Meta(max_length=NAMED_MAX)] = ()
 
     @property
     def anybody(self) -> bool:

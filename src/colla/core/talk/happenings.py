@@ -42,6 +42,7 @@ from colla.core.services.requests import (
     AdoptService,
     CreateService,
     EliminateService,
+    EntrustService,
     ModifyService,
     SetActive,
     SetReplicas,
@@ -638,6 +639,11 @@ def _change_of_service(setting: Setting, me: MemberId, request: Any) -> Happened
         case EliminateService(service=service):
             return Happened(
                 "eliminated", f"{who} eliminated {_service(setting, service)}", service, member=me
+            )
+        case EntrustService(service=service, runs_on=runs_on):
+            whom = "any member" if runs_on.anybody else "named computers only"
+            return Happened(
+                "entrusted", f"{who} lets {whom} run {_service(setting, service)}", service, member=me
             )
         case AdoptService(service=service, owner=owner):
             text = f"{_service(setting, service)} belongs to {_member(setting, owner)} now"

@@ -166,13 +166,6 @@ async def _change(call: Call[Any], request: Request) -> types.ChangedAnswer:
     return types.ChangedAnswer(changed.copies, renewals(call.core) if ended else ())
 
 
-def _computer_called(call: Call[Any], name: str) -> NodeId:
-    for info in call.core.membership.nodes():
-        if name in (info.name, info.id.hex()):
-            return info.id
-    raise CollaError("not_found", f"There is no computer called {name!r}.", "`colla nodes` lists them.")
-
-
 def _role(text: str) -> Role:
     try:
         return Role(text)
@@ -235,13 +228,13 @@ async def _former(call: Call[None]) -> tuple[types.FormerMemberReport, ...]:
 @routes.post("nodes/{name}/name", *_NAMING)
 async def _rename_computer(call: Call[types.NameRequest]) -> types.ChangedAnswer:
     """Call a computer otherwise."""
-    return await _change(call, RenameComputer(_computer_called(call, call.path["name"]), call.body.name))
+    return await _change(call, RenameComputer(call.computer(call.path["name"]), call.body.name))
 
 
 @routes.delete("nodes/{name}", *_ENDING, "too_long")
 async def _retire_computer(call: Call[types.ReasonRequest]) -> types.ChangedAnswer:
     """Take a computer out for good; its owner stays a member."""
-    return await _change(call, RetireComputer(_computer_called(call, call.path["name"]), call.body.reason))
+    return await _change(call, RetireComputer(call.computer(call.path["name"]), call.body.reason))
 
 
 @routes.get("tickets")

@@ -36,7 +36,7 @@ from colla.core.contract.events import Request
 from colla.core.node import Contributed, Core
 from colla.model.contribution import Contribution
 from colla.model.errors import UNDECODABLE, CollaError
-from colla.model.ids import KEY_BYTES, MemberId, ObjectId, parse_hex
+from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
 from colla.node.attached_programs import AttachedPrograms
 from colla.node.durable_files import replace_file
@@ -159,6 +159,13 @@ class Call(Generic[B]):
             if name in (info.name, info.id.hex()):
                 return info.id
         raise CollaError("not_found", f"There is no member called {name!r}.", "`colla members` lists them.")
+
+    def computer(self, name: str) -> NodeId:
+        """The computer of that name or id. Raises `CollaError("not_found")`."""
+        for info in self.core.membership.nodes():
+            if name in (info.name, info.id.hex()):
+                return info.id
+        raise CollaError("not_found", f"There is no computer called {name!r}.", "`colla nodes` lists them.")
 
 
 def object_id(text: str) -> ObjectId:

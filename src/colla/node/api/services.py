@@ -16,6 +16,7 @@ from colla.core.services.messages import Explanation
 from colla.core.services.requests import (
     CreateService,
     EliminateService,
+    EntrustService,
     ModifyService,
     RemoveSecrets,
     SetActive,
@@ -26,8 +27,10 @@ from colla.core.services.requests import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.service import (
+    NAMED_MAX,
     REPLICAS_MAX,
     Hidden,
+    RunsOn,
     SealedSecret,
     Service,
     SignedSpecification,
@@ -38,6 +41,8 @@ from colla.node.runner import now
 
 NOTHING_EXECUTED: Final = "static"
 """The kind of environment of which no program could read a secret."""
+ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
+"""The words in which people say who may run a service."""
 
 routes = Routes()
 _WRITING = ("not_found", "not_owner", *WRITE_ERRORS)
@@ -94,7 +99,35 @@ def _service_report(node: NodeParts, service: Service) -> types.ServiceReport:
         secrets_missing=service.lacking,
         changeable=me is not None and may_change(core.membership, me, service.owner, *service.delegates),
         forsaken=core.membership.former_member(service.owner) is not None,
+        runs_on=_runs_on_words(node, service),
+        dispatcher_missing=not core.setting.dispatchers_for(service.id),
     )
+
+
+def _runs_on_words(node: NodeParts, service: Service) -> tuple[str, ...]:
+    core, runs_on = node.core, service.specification.runs_on
+    if runs_on.anybody:
+        return (ANY,)
+    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))
+    names = [MEMBER + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
+    return (*names, *(COMPUTER + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))
+
+
+def _runs_on_of(call: Call[Any], words: tuple[str, ...]) -> RunsOn:
+    """By ids: a name may become another's. Raises `CollaError`: `not_found`, `bad_runs_on`."""
+    if words == (ANY,):
+        return RunsOn()
+    if ANY in words or not 1 <= len(words) <= NAMED_MAX:
+        hint = f"Name 1 to {NAMED_MAX} members and computers, as in `ben computer:attic`; or say `mine`, or `any` alone."
+        raise CollaError("bad_runs_on", "That does not say who may run the service.", hint)
+    members, nodes = set(), set()
+    for word in words:
+        if word.startswith(COMPUTER):
+            nodes.add(call.computer(word.removeprefix(COMPUTER)).hex())
+        else:
+            member = call.core.setting.member() if word == MINE else call.member(word.removeprefix(MEMBER))
+            members.add(member.hex())
+    return RunsOn(tuple(sorted(members)), tuple(sorted(nodes)))
 
 
 @routes.get("services/{name}", "not_found")
@@ -155,7 +188,7 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
     return await call.node.questions.stats(service.id)
 
 
-@routes.post("services", "bad_replicas", "bad_secret_name", "too_many_secrets", *_WRITING)
+@routes.post("services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", *_WRITING)
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
     body = call.body
@@ -166,11 +199,15 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     if specification.used_by:
         users = tuple(_user(call, name) for name in specification.used_by)
         specification = msgspec.structs.replace(specification, used_by=users)
+    if body.runs_on:
+        specification = msgspec.structs.replace(specification, runs_on=_runs_on_of(call, body.runs_on))
     existing = core.catalogue.by_name(specification.name)
     if existing is None or existing.owner != core.membership.owner_of(call.core.identity.node):
         written = await call.ask(CreateService(specification, body.replicas, body.activate))
         return _written(call, written, created=True)
     written = await call.ask(ModifyService(existing.id, specification))
+    if body.runs_on == (ANY,) and not existing.specification.runs_on.anybody:
+        written = await call.ask(EntrustService(existing.id, RunsOn()))
     if existing.replicas != body.replicas:
         written = await call.ask(SetReplicas(existing.id, body.replicas))
     if body.activate and not existing.active:
@@ -194,6 +231,13 @@ async def _deactivate(call: Call[None]) -> types.WrittenAnswer:
 async def _scale(call: Call[types.ScaleRequest]) -> types.WrittenAnswer:
     """Ask for another number of replicas."""
     return _written(call, await call.ask(SetReplicas(call.service().id, call.body.replicas)))
+
+
+@routes.post("services/{name}/runs-on", "bad_runs_on", *_WRITING)
+async def _runs_on(call: Call[types.RunsOnRequest]) -> types.WrittenAnswer:
+    """Say whose computers may master and run the service, and get its secrets."""
+    runs_on = _runs_on_of(call, call.body.runs_on)
+    return _written(call, await call.ask(EntrustService(call.service().id, runs_on)))
 
 
 @routes.delete("services/{name}", *_WRITING)
