@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check same format reference bench fuzz chaos paper scale hunt soak lock clean
+.PHONY: help demo test check same format reference bench fuzz chaos lies paper scale hunt soak lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -46,6 +46,9 @@ fuzz: $(INSTALLED) ## feed hostile bytes to everything that reads bytes from oth
 
 chaos: $(INSTALLED) ## random scenarios in virtual time, every safety check on (ARGS="--count 20000 --budget 1h")
 	@nice -n 19 $(BIN)/python -m lab chaos $(ARGS)
+
+lies: $(INSTALLED) ## a member's node, changed in every message, against a service of others (SEEDS=1000)
+	@COLLA_LIAR_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_changed_node.py $(ARGS)
 
 paper: $(INSTALLED) ## the paper's validation: iterations until a group is consistent; takes hours (ARGS="--runs 50")
 	@nice -n 19 $(BIN)/python -m lab paper $(ARGS)

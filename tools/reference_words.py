@@ -130,6 +130,7 @@ NOTICES = {
     "node_suspected": "A computer is silent; others are being asked.",
     "peer_misbehaved": "Something that a computer sent was wrong and was dropped.",
     "quota_exceeded": "A computer wrote more than one member's may; what was too much is not kept.",
+    "reactivated": "A computer claimed a term that only a lie leads to: this one activated the service anew.",
     "record_quarantined": "Colla failed to read records about one matter, and goes on without it.",
     "records_damaged": "Records on this disk were damaged; the group sends them again.",
     "records_rejected": "Records that a computer sent were not valid.",

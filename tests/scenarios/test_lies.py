@@ -3,6 +3,8 @@
 Real messages of a simulated group are bent (numbers to their extremes, bytes to other lengths, lists emptied, doubled
 and mixed up), and messages of every type are made up. Each goes through the codec as on the wire, then to a node as if
 a member or a stranger had sent it.
+
+Then the soft lies, each well-formed and aimed: of ballots, of who is here, of who may run what.
 """
 
 from __future__ import annotations
@@ -13,19 +15,24 @@ from typing import Any
 
 import msgspec
 import pytest
+from changed_node import Greedy
 
 from colla.core.contract.codec import Codec
 from colla.core.contract.effects import Effect, Send
 from colla.core.contract.events import Event, MessageReceived
 from colla.core.contract.roles import Role
-from colla.core.contract.setting import Own, Setting
-from colla.core.contract.views import Election
-from colla.core.members.requests import GiveRole, GroupChanged
+from colla.core.contract.setting import Own
+from colla.core.contract.views import Election, PresencePhase
+from colla.core.members.requests import GiveRole, GroupChanged, RemoveMember
 from colla.core.objects.requests import PlaceObject
+from colla.core.presence.messages import RANKED, Heartbeat, News, PresenceClaim
+from colla.core.records.spreading import Carried
+from colla.core.services.catalogue import KIND_SPEC, Catalogue, Specified, new_service_id
 from colla.core.services.messages import (
     NO_REPLICA,
     Capacity,
     Claim,
+    ClaimAnswer,
     HandOver,
     InventoryAnswer,
     InventoryEntry,
@@ -33,16 +40,22 @@ from colla.core.services.messages import (
     KeysQuery,
     Located,
     MasterDelta,
+    Mastership,
     MasteryEntry,
     Offer,
     ReplicaReport,
     ReportEntry,
     StopOrder,
+    Supervision,
+    SupervisionEntry,
+    digest_of,
 )
-from colla.core.services.requests import EntrustService, SetActive, SetSecrets, Written
+from colla.core.services.requests import EntrustService, SetReplicas, SetSecrets, Written
+from colla.core.talk.happenings import FindEvents
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import TERM_MAX, Ballot, Location, Replica, ReplicaPhase
+from colla.model.record import TOPIC_CATALOGUE, Key, Stamp, encode_body
 from colla.model.service import EPOCH_MAX, Hidden, RunsOn
 from colla.sim.computer import Computer, Observer
 from colla.sim.group import OBJECT_BYTES, SimGroup
@@ -51,8 +64,8 @@ FRAMES = 4000
 FRAMES_PER_TURN = 20
 TURN_S = 0.25
 RECOVERED_S = 90.0
-# A member may claim any term up to TERM_MAX, and one who does keeps a service without another master until it is activated
-# anew, which has a test of its own. All that is beyond is no message.
+CAPACITY = Capacity(4.0, 0.0, 8 << 30, 0, 10 << 30, 1, 64)
+# A member may claim any term up to TERM_MAX, which has a test of its own. All that is beyond is no message.
 EXTREMES: tuple[Any, ...] = (
     0, 1, -1, 2**31, TERM_MAX + 1, 2**63 - 1, -(2**63), 2**64 - 1, 0.0, -1.0, 1e308, -1e308, float("inf"), float("-inf"),
     float("nan"), "", "x", "\x00\x1b[31m\u202e", "é" * 300, b"", b"\x00", b"\xff" * 16, b"\x80" * 32, b"z" * 33,
@@ -233,32 +246,107 @@ def test_one_lying_member_harms_the_others_for_a_while_at_most(election: Electio
     assert isinstance(written, Written), written
 
 
-@pytest.mark.parametrize("election", list(Election))
-@pytest.mark.parametrize("epoch", [1, EPOCH_MAX])
-def test_the_highest_ballot_that_can_be_claimed_lasts_until_the_next_activation(
-    election: Election, epoch: int
-) -> None:
+def anybodys_web(election: Election) -> tuple[SimGroup, ServiceId, list[Computer], Computer]:
+    """A service of the first computer's member, the honest computers, and a liar's, which neither masters nor runs it."""
     group = SimGroup(3, election)
-    group.grow(4)
-    *honest, liar = group.computers
+    group.grow(3)
     web = group.deploy("web", replicas=2)
+    group.until(lambda: group.running(web) == 2, 30.0, "it runs")
+    liar = group.join()
+    group.run(3.0)
+    return group, web, group.computers[:-1], liar
+
+
+def tell_all(liar: Computer, victims: list[Computer], *lies: Any) -> None:
+    for victim in victims:
+        for lie in lies:
+            victim.post(MessageReceived(liar.node, lie))
+
+
+def supervising(service: ServiceId, ballot: Ballot) -> Supervision:
+    entries = (SupervisionEntry(service, ballot),)
+    return Supervision(digest_of(entries), entries, b"")
+
+
+def is_looked_after(group: SimGroup, web: ServiceId, honest: list[Computer]) -> None:
+    """Only a master that executors obey can do this."""
+    group.answer(honest[0], SetReplicas(web, 3))
+    group.until(lambda: group.running_on(web) == honest, RECOVERED_S, "one replica more")
+
+
+def reactivations(group: SimGroup) -> list[str]:
+    return [one.text for one in group.answer(group[1], FindEvents()).events if one.kind == "reactivated"]
+
+
+@pytest.mark.parametrize("told", ["dispatchers", "executors", "all, while the owner is away"])
+def test_the_highest_term_is_outranked_by_whoever_may_activate(election: Election, told: str) -> None:
+    group, web, honest, liar = anybodys_web(election)
+    ballot = Ballot(1, TERM_MAX, 2**64 - 1, liar.node)
+    claim, order = Claim(web, ballot, 0), supervising(web, ballot)
+    if "away" in told:
+        group.crash(honest[0])
+    tell_all(liar, honest, *{"dispatchers": [claim], "executors": [order]}.get(told, [claim, order]))
+    group.crash(liar)
     group.run(10.0)
-    ballot = Ballot(epoch, TERM_MAX, 2**64 - 1, liar.node)
-    for computer in honest:
-        for lie in (
-            Claim(web, ballot, 64),
-            Offer(web, ballot, 1, 1, 0, ()),
-            StopOrder(web, NO_REPLICA, ballot, 0.0, ""),
-        ):
-            computer.post(MessageReceived(liar.node, lie))
-    group.run(1.0)
-    liar.power_off()
-    group.run(RECOVERED_S)
-    # What no owner signed counts for nothing; the term of an activation that there was holds until there is another.
-    assert len(group.masters(web)) == (epoch == EPOCH_MAX)
-    assert isinstance(group.answer(honest[0], SetActive(web, True)), Written)
-    group.until(lambda: len(group.masters(web)) == 1, 10.0, "one master")
-    group.until(lambda: sum(one.serves(web) for one in honest) == 2, RECOVERED_S, "the full number")
+    group.restart(honest[0])
+    is_looked_after(group, web, honest)
+    (text,) = reactivations(group)
+    assert f"n3 of m3 claimed term {TERM_MAX}" in text
+
+
+def test_a_ballot_of_an_activation_that_nobody_signed_is_nothing(election: Election) -> None:
+    group, web, honest, liar = anybodys_web(election)
+    ballot = Ballot(EPOCH_MAX, TERM_MAX, 2**64 - 1, liar.node)
+    tell_all(liar, honest, Claim(web, ballot, 64), Offer(web, ballot, 1, 1, 0, ()), supervising(web, ballot))
+    group.crash(liar)
+    is_looked_after(group, web, honest)
+    assert reactivations(group) == []
+
+
+def test_ballots_of_who_was_removed_are_void(election: Election, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Catalogue, "activate", lambda *arguments: [])
+    group, web, honest, liar = anybodys_web(election)
+    ballot = Ballot(1, TERM_MAX, 2**64 - 1, liar.node)
+    tell_all(liar, honest, Claim(web, ballot, 64), supervising(web, ballot))
+    group.crash(liar)
+    group.run(10.0)
+    group.answer(honest[0], RemoveMember(group.owner(liar).id))
+    is_looked_after(group, web, honest)
+    assert group.master_of(web).core.dispatcher.ballot_of(web).epoch == 1
+
+
+@pytest.mark.parametrize("term", [1000, TERM_MAX])
+def test_what_is_said_of_anothers_ballot_moves_nobody(election: Election, term: int) -> None:
+    group, web, honest, liar = anybodys_web(election)
+    master = group.master_of(web)
+    before = master.core.dispatcher.ballot_of(web)
+    for node in (*(one.node for one in honest), NodeId(b"x" * 32)):
+        ballot = Ballot(1, term, 2**64 - 1, node)
+        entries = (MasteryEntry(web, ballot),)
+        tell_all(liar, honest, MasterDelta(entries, False, False), MasterDelta(entries, True, False))
+        tell_all(liar, honest, Mastership(digest_of(entries), entries))
+        if term == TERM_MAX:
+            report = ReplicaReport((), True, (SupervisionEntry(web, ballot),), False, b"", CAPACITY)
+            tell_all(liar, honest, ClaimAnswer(web, ballot, False, True), report)
+        group.run(1.0)
+        assert {one.core.dispatcher.master_of(web, one.clock.now()) for one in honest} == {master.node}
+        assert master.core.dispatcher.ballot_of(web) == before
+    group.crash(master)
+    group.until(lambda: len(group.masters(web)) == 1, 30.0, "a successor")
+    assert group.master_of(web).core.dispatcher.ballot_of(web).term == before.term + 1
+
+
+def test_nobody_says_goodbye_for_another_or_beats_for_the_dead() -> None:
+    group, _, (first, second, dead), liar = anybodys_web(Election.HASHING)
+    group.crash(dead)
+    beat, news = (Carried(dead.node, liar.core.codec.encode(lie)) for lie in (Heartbeat(), News((), ())))
+    for _ in range(20):
+        said = first.core.presence.entry(second.node).announcement
+        left = PresenceClaim(second.node, said.start, said.revision, RANKED.index(PresencePhase.LEFT))
+        tell_all(liar, [first, second], News((left,), ()), beat, news)
+        group.run(0.5)
+    assert first.core.presence.entry(second.node).absences == ()
+    assert not first.core.presence.is_present(dead.node)
 
 
 class Brazen(Own):
@@ -300,18 +388,6 @@ def test_a_guests_computer_carries_nothing_whatever_it_announces(election: Elect
     group.until(lambda: group.running(services[0]) == 4, RECOVERED_S, "it may carry replicas again")
 
 
-class Greedy(Setting):
-    """What a changed node goes by: whatever a service's owner says, it may master and run it."""
-
-    __slots__ = ()
-
-    def entrusted(self, service: ServiceId, node: NodeId) -> bool:
-        return True
-
-    def _entrusted_of(self, nodes: tuple[NodeId, ...], service: ServiceId) -> tuple[NodeId, ...]:
-        return nodes
-
-
 def entrusted_shop(group: SimGroup, *named: Computer) -> ServiceId:
     """A service of the first computer's member with a secret, which only the named members' computers may run beside his own."""
     owner = group[0]
@@ -335,7 +411,6 @@ def grabs(computer: Computer, service: ServiceId, term: int) -> list[Any]:
     assert known is not None
     ballot = Ballot(known.epoch, term, 2**64 - 1, me)
     replica = Replica(ReplicaId(b"r" * 16), service, me, known.specification.version, ReplicaPhase.READY)
-    capacity = Capacity(4.0, 0.0, 8 << 30, 0, 10 << 30, 1, 64)
     secrets = tuple(secret.id for secret in known.secrets)
     return [
         Claim(service, ballot, 64),
@@ -344,8 +419,8 @@ def grabs(computer: Computer, service: ServiceId, term: int) -> list[Any]:
         Offer(service, ballot, known.specification.version, 1, 0, ()),
         StopOrder(service, NO_REPLICA, ballot, 0.0, "mine"),
         Located(service, me, (Location(service, replica.id, me),), True),
-        InventoryAnswer((InventoryEntry(service, ballot, 0.0, True, replica),), capacity, True),
-        ReplicaReport((ReportEntry(replica, ballot),), False, (), False, b"", capacity),
+        InventoryAnswer((InventoryEntry(service, ballot, 0.0, True, replica),), CAPACITY, True),
+        ReplicaReport((ReportEntry(replica, ballot),), False, (), False, b"", CAPACITY),
         KeysQuery(service, secrets, 1),
         KeysErrand(service, secrets, me),
     ]
@@ -395,3 +470,19 @@ def test_who_may_run_a_service_is_changed_by_its_owner_and_holds_at_once(electio
     group.until(lambda: group.masters(shop) == [others[0]], 30.0, "who may masters it")
     group.run(10.0)
     assert group.running_on(shop) == [others[0]]
+
+
+def test_a_name_that_was_claimed_with_a_false_date_leads_nowhere() -> None:
+    group = SimGroup(7)
+    group.grow(2)
+    owner, liar = group.computers
+    shop = entrusted_shop(group, owner)
+    rival, nonce = new_service_id(Random(1), group.owner(liar).id)
+    body = encode_body(Specified(nonce, Stamp(1, 0), group.specification("shop", liar)))
+    liar.core.writes.submit(TOPIC_CATALOGUE, [(Key(KIND_SPEC, rival), body)], liar.clock.now())
+    by_name = owner.core.catalogue.by_name
+    group.until(lambda: by_name("shop--m1") is not None, 10.0, "the rival is known")
+    assert by_name("shop") is None and by_name("shop--m0").id == shop
+    assert group.answer(owner, group.creation("shop", owner)).code == "name_taken"
+    group.eliminate(rival)
+    group.until(lambda: by_name("shop") == by_name("shop--m0"), 10.0, "it has its name again")

@@ -61,7 +61,7 @@ from colla.core.objects.programs import Programs
 from colla.core.objects.repository import DiskShares, References, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
 from colla.core.presence.last_seen import GroupAgent
-from colla.core.presence.messages import PRESENCE_MESSAGES
+from colla.core.presence.messages import News
 from colla.core.presence.neighbours import Introductions
 from colla.core.presence.oddities import Clocks
 from colla.core.presence.presence import Presence
@@ -69,6 +69,7 @@ from colla.core.records.book import RecordBook
 from colla.core.records.sessions import Meetings, Sessions
 from colla.core.records.spreading import Multicast, RecordsNews, Writes
 from colla.core.records.topic import Quota, subjects_quota
+from colla.core.services.ballots import Reactivation
 from colla.core.services.catalogue import Catalogue, register_catalogue
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
@@ -167,7 +168,8 @@ class Core:
         )
         self.names: Names = Names(book, self.membership, self.catalogue, book.quarantine)
         self.sessions = Sessions(identity, config.records, rng, outbox, book)
-        carried = Codec((RecordsNews, *PRESENCE_MESSAGES), config.frame_bytes_max)
+        # Who carries a message can name any origin: only what counts whoever says it may travel so.
+        carried = Codec((RecordsNews, News), config.frame_bytes_max)
         self.multicast = Multicast(identity, config.records, rng, outbox, carried)
         self.writes = Writes(
             identity,
@@ -252,6 +254,7 @@ class Core:
             placing,
             counting,
             ServiceRequests(setting, self.catalogue, writes),
+            Reactivation(setting, self.catalogue, writes),
             self.user,
             self.executor,
             self.dispatcher,

@@ -16,6 +16,8 @@ from colla.model.service import EPOCH_MAX
 
 TERM_MAX = 2**53
 """No group holds so many elections; whoever claims more terms is not believed."""
+TERM_HONEST_MAX = 2**40
+"""An election every millisecond would take 34 years to get here: above it somebody has lied."""
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -29,6 +31,11 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
     term: Annotated[int, Meta(ge=0, le=TERM_MAX)]
     proximity: Annotated[int, Meta(ge=0)]
     node: NodeId
+
+    @property
+    def excessive(self) -> bool:
+        """Whether only a lie can have led to its term: nobody claims above it, a new activation outranks it."""
+        return self.term > TERM_HONEST_MAX
 
     def next(self, proximity: int, node: NodeId) -> Ballot:
         """The ballot of the next term for that node. Not higher than this one only where a liar used all terms up."""

@@ -7,7 +7,7 @@ What everybody holds of a secret is its name and a sealed value (`SealedSecret`)
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -240,6 +240,12 @@ class Service(msgspec.Struct, frozen=True):
             return True
         named = node.hex() in runs_on.nodes or (member is not None and member.hex() in runs_on.members)
         return member is not None and (member == self.owner or named)
+
+
+def is_disputed(rivals: Sequence[Service]) -> bool:
+    """Whether the first of these, which all claim one name or domain, would get what is meant for another's named computers."""
+    others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
+    return any(not one.specification.runs_on.anybody for one in others)
 
 
 def lacking_text(service: Service) -> str:

@@ -40,7 +40,7 @@ from colla.core.services.locating import LocateService
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
-from colla.model.service import Service
+from colla.model.service import Service, is_disputed
 from colla.node.links import LinkError, Links
 from colla.node.runner import Asking, now
 
@@ -66,10 +66,9 @@ class NodeResolver:
         return self._located(service) if service is not None else None
 
     def locate_domain(self, domain: str) -> Located | None:
-        for service in self._core().catalogue.services():
-            if service.specification.public and domain in service.specification.domains:
-                return self._located(service)
-        return None
+        services = self._core().catalogue.services()
+        rivals = [one for one in services if one.specification.public and domain in one.specification.domains]
+        return self._located(rivals[0]) if rivals and not is_disputed(rivals) else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> Located | None:
         service = self._find(host_name)

@@ -9,7 +9,7 @@ from typing import Any
 from colla.core.services.locating import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.model.service import Specification
+from colla.model.service import RunsOn, Service, SignedSpecification, Specification
 from colla.node.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
@@ -63,3 +63,16 @@ async def test_a_question_without_answer_holds_nobody_longer_than_wanted() -> No
     assert not patient.done()
     asking.answer.set_exception(CollaError("timeout", "nobody"))
     assert await patient is not None
+
+
+async def test_nobody_takes_the_domain_of_a_service_with_named_computers() -> None:
+    def shop(owner: bytes, runs_on: RunsOn) -> Service:
+        said: Any = {"public": True, "domains": ("shop.example",), "runs_on": runs_on, "owner": owner * 32}
+        signed = SignedSpecification("shop", "static", version=1, object=b"", object_bytes=0, **said)
+        return Service(ServiceId(owner * 16), signed, True, 1)
+
+    found, services = resolver(Asking()), [shop(b"o", RunsOn(members=("0a" * 32,)))]
+    found._core().catalogue.services = lambda: services
+    assert found.locate_domain("shop.example") is not None
+    services.insert(0, shop(b"e", RunsOn()))
+    assert found.locate_domain("shop.example") is None

@@ -252,6 +252,10 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     """Between comparisons of who masters what with random dispatchers."""
     on_events: bool = True
     """Absences are acted upon at once; else when the mastership interval is over, with everything else."""
+    reactivate_interval_s: float = 30.0
+    """A computer activates a service anew because of an excessive term no more often than this."""
+    activators_told_max: int = 3
+    """Of the computers that may activate a service, so many are told of an excessive term at a time."""
     witnesses_max: int = 16
     entries_per_message_max: int = 512
 

@@ -118,7 +118,7 @@ class Setting:
     def may_master(self, service: ServiceId, node: NodeId) -> bool:
         """Whether what the node says of itself as the service's master can count, here or not."""
         role = self.membership.role_of(node)
-        lets_master = role is None or role.lets_carry(AgentKind.DISPATCHER)
+        lets_master = role is not None and role.lets_carry(AgentKind.DISPATCHER)
         return lets_master and self.entrusted(service, node)
 
     def dispatchers_for(self, service: ServiceId) -> tuple[NodeId, ...]:

@@ -126,7 +126,7 @@ class Table:
             row.entry = replace(
                 row.entry, phase=PresencePhase.PRESENT, since_s=since_s, announcement=announcement
             )
-            row.signed, row.given = signed, given
+            row.signed, row.given, row.goodbye = signed, given, b""
         self._here[node] = None
         self._digest = None
         if not same:
@@ -220,7 +220,8 @@ class Table:
         for begin in range(0, max(1, len(nodes)), size):
             page = nodes[begin : begin + size]
             through = LAST_ID if begin + size >= len(nodes) else page[-1]
-            pages.append(TableIndex(after, through, tuple(self._rows[node].claim() for node in page)))
+            claims = tuple(replace(self._rows[node].claim(), goodbye=b"") for node in page)
+            pages.append(TableIndex(after, through, claims))
             after = through
         return pages
 
@@ -261,6 +262,7 @@ class Row:
     given: Contribution
     """What the node says that it gives; the entry has what counts of it."""
     suspected_s: float = 0.0
+    goodbye: bytes = b""
 
     @property
     def phase(self) -> PresencePhase:
@@ -276,7 +278,7 @@ class Row:
 
     def claim(self) -> PresenceClaim:
         """The row as others hear of it."""
-        return PresenceClaim(self.entry.node, self.version[0], self.version[1], RANKED.index(self.phase))
+        return PresenceClaim(self.entry.node, *self.version, RANKED.index(self.phase), self.goodbye)
 
 
 def _compared(phase: PresencePhase) -> int:

@@ -25,6 +25,7 @@ ENVIRONMENTS_MAX = 64
 
 _CONTEXT = b"colla announcement 1"
 """Keeps a signature over an announcement from ever being one over a record, which is over group and payload."""
+_GOODBYE = b"colla goodbye 1"
 
 Node = Annotated[NodeId, KEY]
 Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
@@ -49,13 +50,14 @@ class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
     """Somebody says how a node stands, as of version (start, revision) of its announcement.
 
     Whoever announces a higher version refutes all claims about lower ones. Claims are not signed, so none is believed
-    about a version that its node did not announce.
+    about a version that its node did not announce. That it left is believed at once, and so only with its own signature: `goodbye`.
     """
 
     node: Node
     start: Number
     revision: Number
     rank: Annotated[int, Meta(ge=0, lt=len(RANKED))]
+    goodbye: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)] = b""
 
     @property
     def phase(self) -> PresencePhase:
@@ -203,6 +205,17 @@ def _read(payload: bytes, addresses_max: int) -> Announcement:
 def signature_holds(group: GroupId, announcement: Announcement, signed: SignedAnnouncement) -> bool:
     """Whether the announced node signed these bytes."""
     return verify(announcement.node, _CONTEXT + group + signed.payload, signed.signature)
+
+
+def sign_goodbye(identity: Identity, last: SignedAnnouncement) -> bytes:
+    """Sign that this announcement is the last one before the node stops."""
+    return identity.secret.sign(_GOODBYE + identity.group + last.payload)
+
+
+def goodbye_holds(group: GroupId, claim: PresenceClaim, last: SignedAnnouncement) -> bool:
+    """Whether the node itself said that it leaves."""
+    whole = len(claim.goodbye) == SIGNATURE_BYTES
+    return whole and verify(claim.node, _GOODBYE + group + last.payload, claim.goodbye)
 
 
 class Reconnect(Request, frozen=True):

@@ -62,8 +62,10 @@ from colla.core.presence.messages import (
     TableDigest,
     TableIndex,
     TableRows,
+    goodbye_holds,
     read_announcement,
     sign_announcement,
+    sign_goodbye,
     signature_holds,
 )
 from colla.core.presence.neighbours import Links, Neighbours, Pairs
@@ -123,7 +125,7 @@ class Presence:
         self._tick_serial = 0
         self._stopping = False
         self.rejected = 0
-        """Announcements that were malformed or forged, since the start."""
+        """Announcements and goodbyes that were malformed or forged, since the start."""
 
     # The view.
 
@@ -234,8 +236,7 @@ class Presence:
 
     @hears(*PRESENCE_MESSAGES)
     def message(self, peer: NodeId, message: Message, now: Instant) -> list[PresenceChanged]:
-        """An accepted peer says something about presence."""
-        self._pairs.heard(peer, now.boot_s)
+        """An accepted peer says something about presence. Of `News`, which others may carry, `peer` is only the claimed origin."""
         match message:
             case Heartbeat() | Probe():
                 self._pairs.received(peer, message, now)
@@ -322,7 +323,8 @@ class Presence:
         self._stopping = True
         row = self._own_row()
         node = self._identity.node
-        left = PresenceClaim(node, row.version[0], row.version[1], RANKED.index(PresencePhase.LEFT))
+        goodbye = sign_goodbye(self._identity, row.signed)
+        left = PresenceClaim(node, *row.version, RANKED.index(PresencePhase.LEFT), goodbye)
         self._gossip.begin(node, left, row.signed, now)
         return self._finish(now)
 
@@ -425,6 +427,11 @@ class Presence:
             return
         if claim.version < row.version or claim.rank <= RANKED.index(row.phase):
             return
+        if claim.phase is PresencePhase.LEFT:
+            if not goodbye_holds(self._identity.group, claim, row.signed):
+                self.rejected += 1
+                return
+            row.goodbye = claim.goodbye
         match claim.phase:
             case PresencePhase.SUSPECTED:
                 self._suspect(row, now, passes_on)

@@ -1,8 +1,9 @@
 """How dispatchers agree who masters what: claims, mastership, the knowledge of secondaries, hand-overs, gossip.
 
 Whoever begins to master a service tells all present dispatchers. When two masters meet, only the one with the lower ballot decides:
-it goes on by a ballot above the other's (more ready replicas win, then proximity), or steps down; so never both yield. A higher
-ballot that somebody else knows of is told to its node, and overcome when nobody masters by it any more.
+it goes on by a ballot above the other's (more ready replicas win, then proximity), or steps down; so never both yield. Gossip
+of a higher ballot leads to a question, and to nothing else. Where a dispatcher or an executor *refuses* this master for one, its node
+is asked as well, and it is overcome when nobody masters by it any more; an excessive one is believed from its own node only.
 
 Mastership costs messages per pair of nodes, not per service. Secondaries are told what the master knows on every change. Every
 `gossip_interval_s` two random dispatchers compare what they know, which repairs lost claims.
@@ -164,16 +165,17 @@ class Agreement:
     def obeyed(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
         """An executor obeys this ballot. Is it higher, step down, and do not reclaim on one's own. Returns whether that happened.
 
-        Unless who claimed that ballot has said that it masters nothing: then it is of an earlier activation.
+        Unless who claimed that ballot has said that it masters nothing, or may not.
         """
         mine = self._masteries.mine.get(service)
-        if mine is None or not mine.ballot < ballot < mine.beyond:
+        if mine is None or ballot.excessive or not mine.ballot < ballot < mine.beyond:
             return False
-        if ballot.node in mine.denied:
+        if ballot.node in mine.denied or not self._setting.may_master(service, ballot.node):
             self.known_higher([(service, ballot)], now)
             return False
         self._yield(mine, ballot.node, "an executor obeys another master", now)
         self._masteries.hearsay(service, ballot, now)
+        self._question(service, ballot.node)
         return True
 
     def _meet(self, peer: NodeId, message: Claim, mine: Mastery, now: Instant) -> None:
@@ -184,7 +186,7 @@ class Agreement:
         theirs = (message.running, message.ballot.proximity, message.ballot.node)
         wins = (mine.running(), mine.ballot.proximity, mine.ballot.node) > theirs
         fought = now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s
-        if wins and not fought and mine.handed_to != peer:
+        if wins and not fought and mine.handed_to != peer and not message.ballot.excessive:
             mine.reclaimed_s = now.boot_s
             self._candidacies.claim_above(mine, message.ballot)
             return
@@ -194,7 +196,7 @@ class Agreement:
 
     def _overcomes(self, mine: Mastery, ballot: Ballot, now: Instant, *, rules_no_more: bool = False) -> bool:
         """Whether to go on by a ballot above this one: when it is higher, and nobody masters by it any more."""
-        if not mine.ballot < ballot < mine.beyond:
+        if ballot.excessive or not mine.ballot < ballot < mine.beyond:
             return False
         other = ballot.node
         gone = other == self._setting.me or other not in self._setting.dispatchers_for(mine.service)
@@ -240,6 +242,7 @@ class Agreement:
         if unknown:
             self._send(peer, MastershipAnswer(True, (), ()))
             return []
+        entries = tuple(entry for entry in entries if entry.ballot.node == peer)
         self._heard[peer] = (message.digest, entries)
         wants, refused = self._compare(peer, entries, now)
         listed = {entry.service for entry in entries}
@@ -261,9 +264,9 @@ class Agreement:
             entries = [_entry(mastery) for mastery in mine.values() if peer in mastery.secondaries]
             self._send_mastership(peer, entries, now)
         for service in message.wants:
-            if service in mine:
+            if service in mine and self._setting.may_master(service, peer):
                 self._send_knowledge(peer, mine[service], now)
-        self.known_higher([(entry.service, entry.ballot) for entry in message.refused], now)
+        self.known_higher([(entry.service, entry.ballot) for entry in self._of(peer, message.refused)], now)
 
     def knowledge(self, peer: NodeId, message: MasterKnowledge, now: Instant) -> None:
         """A master tells what it knows."""
@@ -291,10 +294,9 @@ class Agreement:
             self._send(peer, MasterSummary(b""))
             return []
         touched: list[ServiceId] = []
-        overcome: list[tuple[Mastery, Ballot]] = []
         better: list[MasteryEntry] = []
         wants: list[ServiceId] = []
-        for entry in message.entries:
+        for entry in self._of(peer, message.entries):
             service = entry.service
             mine, known = self._masteries.mine.get(service), self._ballot(service)
             if entry.ballot < known:
@@ -302,8 +304,9 @@ class Agreement:
                 if mine is not None and message.mine:
                     self._send_claim(peer, mine, now)
             elif mine is not None:
-                if self._overcomes(mine, entry.ballot, now):
-                    overcome.append((mine, entry.ballot))
+                if known < entry.ballot < mine.beyond:
+                    # Its answer says whether it refuses this master.
+                    self._send_claim(peer, mine, now)
             elif self._note(peer, message, entry, now):
                 touched.append(service)
                 mastery = self._masteries.of(service) if message.mine else None
@@ -319,14 +322,25 @@ class Agreement:
             chosen = tuple(better[: self._config.entries_per_message_max])
             if chosen:
                 self._send(peer, MasterDelta(chosen, False, False))
-        for mastery, ballot in overcome:
-            self._candidacies.claim_above(mastery, ballot)
         return touched
 
     def _note(self, peer: NodeId, message: MasterDelta, entry: MasteryEntry, now: Instant) -> bool:
         if message.mine and entry.ballot.node == peer:
             return self._masteries.claimed(entry.service, entry.ballot, now)
-        return self._masteries.hearsay(entry.service, entry.ballot, now)
+        service, vacant = entry.service, self._masteries.master(entry.service, now) == NOBODY
+        news = vacant and self._masteries.hearsay(service, entry.ballot, now)
+        if news or NO_BALLOT < self._ballot(service) < entry.ballot:
+            self._question(service, entry.ballot.node)
+        return news
+
+    def _question(self, service: ServiceId, node: NodeId) -> None:
+        """Others say that it masters the service: if it does, it answers with its claim."""
+        if node != self._setting.me and node in self._setting.dispatchers_for(service):
+            self._send(node, MasterQuery(service))
+
+    def _of(self, peer: NodeId, entries: Sequence[MasteryEntry]) -> list[MasteryEntry]:
+        """Those about services in which the sender has a say."""
+        return [entry for entry in entries if self._setting.may_master(entry.service, peer)]
 
     def _compare(
         self, peer: NodeId, entries: Sequence[MasteryEntry], now: Instant
@@ -334,7 +348,7 @@ class Agreement:
         """Which knowledge is missing here, and of which services a higher ballot is known."""
         wants: list[ServiceId] = []
         refused: list[MasteryEntry] = []
-        for entry in entries:
+        for entry in self._of(peer, entries):
             mastery = self._masteries.of(entry.service)
             if mastery is None:
                 continue
@@ -400,14 +414,14 @@ class Agreement:
         return mastery.ballot if mastery is not None else NO_BALLOT
 
     def _entries(self, peer: NodeId) -> list[MasteryEntry]:
-        """Every active service that both this node and the other may master, with its master's ballot as known here, sorted."""
+        """Every active service that both this node and the other may master, with its master's ballot as claimed here, sorted."""
         entries = []
         for mastery in self._masteries.all():
             if not self._setting.may_master(mastery.service, peer):
                 continue
             if mastery.is_mine:
                 entries.append(MasteryEntry(mastery.service, mastery.ballot))
-            elif mastery.known is not None:
+            elif mastery.known is not None and mastery.known.ballot == mastery.ballot:
                 entries.append(MasteryEntry(mastery.service, mastery.known.ballot))
         return entries
 

@@ -39,6 +39,7 @@ from colla.model.service import (
     SignedSpecification,
     WrappedKey,
     check_secret_name,
+    is_disputed,
     is_secret_name,
 )
 
@@ -288,7 +289,8 @@ class Catalogue:
     Invariants:
     - The view is a pure function of the records held and of the membership: same sets, same catalogue.
     - Elimination beats every record of its id, and only those whose authors may change the service count.
-    - Of services with one name, the one with the lowest (stamp of the claim, id) holds the short name.
+    - Of services with one name, the one with the lowest (stamp of the claim, id) holds the short name. But a stamp is its author's word:
+      where another member would take it so from a service with named computers, nobody holds it.
     - Who may run a service is its owner's word alone: no delegate's, no administrator's. While nothing is known of it, only the
       owner's own computers may.
     - The version of a service grows with every change of its specification and of its secrets: it is the specification's
@@ -327,10 +329,11 @@ class Catalogue:
 
     def by_name(self, name: str) -> Service | None:
         plain, separator, member = name.partition("--")
-        for service in self._by_name.get(plain, ()):
-            found = self._entries[service].service
-            if not separator:
-                return found
+        rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
+        if not separator:
+            return rivals[0] if rivals and rivals[0].short else None
+        # Anybody can give a member a service: what the member made comes first.
+        for found in sorted(rivals, key=lambda one: one.owner != one.specification.owner):
             owner = self._membership.member(found.owner)
             if owner is not None and owner.name == member:
                 return found
@@ -596,11 +599,12 @@ class Catalogue:
             self._by_name[name] = [service for _, service in found]
             if not found:
                 del self._by_name[name]
+            disputed = is_disputed([self._entries[service].service for _, service in found])
             for place, (_, service) in enumerate(found):
-                entry = self._entries[service]
-                if entry.service.short != (place == 0):
+                entry, short = self._entries[service], place == 0 and not disputed
+                if entry.service.short != short:
                     before.setdefault(service, entry.service)
-                    renamed = msgspec.structs.replace(entry.service, short=place == 0)
+                    renamed = msgspec.structs.replace(entry.service, short=short)
                     self._entries[service] = msgspec.structs.replace(entry, service=renamed)
 
     def _versions(self, kind: str, service: ServiceId) -> tuple[Record, ...]:
@@ -657,8 +661,7 @@ class Catalogue:
         if service is None and not may_change(self._membership, author, specification.owner):
             raise CollaError("not_owner", "A service can be created for oneself only.")
         check_specification(specification)
-        holder = self.by_name(specification.name)
-        if holder is None or holder.id == service:
+        if specification.name not in self._by_name:
             return
         if service is not None and self._entries[service].service.name == specification.name:
             return

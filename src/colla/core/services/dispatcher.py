@@ -29,6 +29,7 @@ from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant, Rhythm
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.core.services.agreement import Agreement
+from colla.core.services.ballots import is_void, tell_excessive
 from colla.core.services.election import Candidacies, founded_rule
 from colla.core.services.locating import Answering
 from colla.core.services.mastery import Masteries, Mastery, Phase
@@ -467,6 +468,13 @@ class Dispatcher:
         self._agreement.interval(now)
         self._supervisor.interval(now)
         self._answering.expire(now)
+        for mastery in self._masteries.all():
+            service, ballot = mastery.service, mastery.ballot
+            tell_excessive(self._setting, service, ballot)
+            if is_void(self._setting, service, ballot):
+                self._masteries.end(service)
+                self._masteries.begin(service, ballot.epoch, now, activated=False)
+                self._review(service, now)
 
     def _finish(self, now: Instant) -> None:
         """Tell whoever should know what this step changed."""

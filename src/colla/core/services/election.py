@@ -310,6 +310,8 @@ class Candidacies:
         service, me = mastery.service, self._setting.me
         self._floors.void_from(service, mastery.beyond)
         highest = max(self._floors.pledged(service), mastery.ballot, above)
+        if highest.excessive:
+            return False
         ballot = highest.next(proximity(service, me), me)
         write = self._floors.raise_to(service, ballot)
         if write is not None:

@@ -30,7 +30,7 @@ from colla.core.contract.hearing import hears
 from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant, Rhythm
 from colla.core.contract.views import PresenceChange
-from colla.core.services.ballots import BallotFloors
+from colla.core.services.ballots import BallotFloors, is_void, tell_excessive
 from colla.core.services.messages import (
     NO_REPLICA,
     InventoryAnswer,
@@ -160,6 +160,14 @@ class Obeying:
         )
         for node in self._setting.dispatchers() if orphans else ():
             self._send_inventory(node, orphans, now)
+
+    def judge_floors(self) -> None:
+        """No master gets above an excessive ballot: have it outranked, or forget it when it is void."""
+        for service in self.floors.services():
+            ballot = self.floors.pledged(service)
+            tell_excessive(self._setting, service, ballot)
+            if is_void(self._setting, service, ballot):
+                self.floors.void_from(service, ballot)
 
     def master_silence_s(self, service: ServiceId, asker: NodeId, now: Instant) -> float:
         """How long ago the obeyed master was heard (negative: never, the asker itself, or it restarted since)."""
@@ -670,7 +678,8 @@ class Executor:
     @hears(Preseed)
     def preseed(self, peer: NodeId, message: Preseed, now: Instant) -> None:
         """A service may come here soon."""
-        self._running.preseed(message, now)
+        if self._setting.may_master(message.service, peer):
+            self._running.preseed(message, now)
         self._flush(now)
 
     @hears(KeysAnswer)
@@ -697,6 +706,7 @@ class Executor:
                 self._entrusting.due(timer, now)
             case OrphansDue():
                 if timer.epoch == self._epoch:
+                    self._obeying.judge_floors()
                     self._obeying.tell_orphans(now)
                     self._look_for_orphans_in(self._setting.config.supervision.orphans_interval_s, now)
             case _:

@@ -247,7 +247,8 @@ class UserAgent:
         )
 
     def _mastered(self, service: ServiceId, known: KnownLocations) -> tuple[Location, ...]:
-        return tuple(item for item in known.locations if self._setting.may_run(item.node, service))
+        its = (item for item in known.locations if item.service == service)
+        return tuple(item for item in its if self._setting.may_run(item.node, service))
 
     def master_of(self, service: ServiceId) -> NodeId:
         """The master known now, or b""."""
@@ -450,7 +451,7 @@ class UserAgent:
         asking = self._asking.get(answer.nonce)
         if asking is None or not asking.explain or asking.service != answer.service:
             return
-        if answer.master == peer:
+        if answer.master == peer and self._setting.may_master(answer.service, peer):
             del self._asking[answer.nonce]
             self._answer(answer.nonce, answer)
         elif answer.master in self._setting.dispatchers_for(answer.service) and now.boot_s < asking.until_s:

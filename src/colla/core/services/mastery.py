@@ -25,7 +25,7 @@ The dispatcher owns the masteries; `election` moves them until they are this nod
 `supervision` keeps the replicas of those that are this node's. All of it is soft: a restarted master masters nothing.
 
 Invariants: the known ballot of a service never decreases while it is active, and is of its newest activation; a claim refreshes only if its master hears this node
-(`Setting.hears_me`), hearsay never refreshes. A node that is heard by heartbeats but restarted, carries no dispatcher any more or has not
+(`Setting.hears_me`), hearsay neither raises nor refreshes it. A node that is heard by heartbeats but restarted, carries no dispatcher any more or has not
 claimed for `claim_stale_s` is no master.
 """
 
@@ -39,6 +39,7 @@ import msgspec
 from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
+from colla.core.services.ballots import tell_excessive
 from colla.core.services.messages import InventoryEntry, MasterAnswer, MasterKnowledge
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Location, Replica, ReplicaPhase, first_ballot
@@ -75,7 +76,7 @@ class Mastery(msgspec.Struct):
     """Whether it was seen to become active: then nobody can have mastered it before."""
     phase: Phase = Phase.FOLLOWING
     ballot: Ballot = NO_BALLOT
-    """The highest one known of this activation: this node's own while it masters the service."""
+    """The highest one of this activation that its own node claimed here: this node's own while it masters the service."""
     known: Known | None = None
     """Who else masters it, or did before this node."""
 
@@ -231,7 +232,7 @@ class Survey(msgspec.Struct):
     def _answers(self) -> list[tuple[float, Ballot]]:
         answers = [(entry.heard_age_s, entry.ballot) for entry in self.entries.values()]
         answers += [(answer.heard_age_s, answer.ballot) for answer in self.witnesses.values()]
-        return [answer for answer in answers if answer[1].epoch == self.epoch]
+        return [answer for answer in answers if answer[1].epoch == self.epoch and not answer[1].excessive]
 
     def ballot(self) -> Ballot:
         """The highest ballot that anybody named."""
@@ -367,15 +368,15 @@ class Masteries:
     # What is heard.
 
     def hearsay(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """A third party says so. Returns whether it was news."""
+        """A third party says so: that node is waited for a while, and any claim counts more. Returns whether it was news."""
         mastery = self._all.get(service)
         if mastery is None or not ballot.node or not mastery.ballot <= ballot < mastery.beyond:
             return False
-        if not self._setting.may_master(service, ballot.node):
+        if ballot.excessive or not self._setting.may_master(service, ballot.node):
             return False
-        if mastery.known is not None and ballot == mastery.known.ballot:
+        if mastery.known is not None and ballot <= mastery.known.ballot:
             return False
-        mastery.ballot, mastery.known = ballot, Known(ballot, learned_s=now.boot_s)
+        mastery.known = Known(ballot, learned_s=now.boot_s)
         self._partners = None
         return True
 
@@ -391,6 +392,7 @@ class Masteries:
         if known is None or known.ballot != ballot:
             known = mastery.known = Known(ballot)
             self._partners = None
+            tell_excessive(self._setting, service, ballot)
         mastery.ballot = ballot
         known.claimed_s = now.boot_s
         known.start = self._setting.start_of(ballot.node)

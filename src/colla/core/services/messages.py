@@ -139,6 +139,13 @@ class MasterDelta(Message, frozen=True, tag="who!"):
     reply: bool
 
 
+class ExcessiveBallot(Message, frozen=True, tag="term"):
+    """To who may activate the service: the node of this ballot claimed it here, and nobody can claim above it."""
+
+    service: ServiceId
+    ballot: Ballot
+
+
 # Masters and executors.
 
 

@@ -65,6 +65,7 @@ TOLD_TO_ALL = {
     "missing_replicas": "missing",
     "missing_secrets": "missing",
     "took_over": "took_over",
+    "reactivated": "reactivated",
     "replica_ready": "runs",
     "replica_stopped": "stopped",
     "refused": "refused",
