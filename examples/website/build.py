@@ -23,7 +23,7 @@ from markdown_it.token import Token
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-TOP = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")
+TOP = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")
 SECTIONS = {"docs/tutorial": "Tutorial", "docs/how-to": "How-to guides", "docs/reference": "Reference"}
 SECTIONS |= {"docs/explanation": "Explanation", "docs/decisions": "Decisions", "examples": "Examples"}
 ELSEWHERE = re.compile(r"[a-z]+:|//|#")
