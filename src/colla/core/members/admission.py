@@ -509,7 +509,8 @@ class Admission:
             return self._deny(peer, verdict.code, verdict.text)
         concluded: list[Conclusion] = []
         if not verdict.again:
-            admitted = Admitted(claim, now.wall_s, self._membership.heads()[:HEADS_MAX])
+            namesakes = self._membership.roster.namesakes(claim)
+            admitted = Admitted(claim, now.wall_s, self._membership.heads()[:HEADS_MAX], namesakes)
             if not self._write(admitted, now):
                 return self._deny(peer, NOT_READY, "This computer has just started; try again.")
             self._membership.refresh()

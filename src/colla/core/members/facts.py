@@ -106,6 +106,8 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
     claim: JoinClaim
     admitted_s: float
     past: Heads = ()
+    namesakes: tuple[bool, bool] = (False, False)
+    """Whether the author knew others to claim the member's name, and the node's: then the joiner's has a suffix."""
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True, tag="settled"):

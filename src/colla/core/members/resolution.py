@@ -27,6 +27,7 @@ and no hash decides who belongs.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias, TypeVar, assert_never
@@ -116,10 +117,17 @@ class Roster:
     """Of each valid appointment, up to where its author had seen the member's logs."""
     renamings: dict[bytes, int] = field(default_factory=dict)
     """The greatest revision of a name, by its subject."""
-    names: dict[bytes, str] = field(default_factory=dict)
-    """The names that were given later, by their subjects."""
+    claimed: dict[bytes, str] = field(default_factory=dict)
+    """What everybody who belongs or did wants to be called."""
     called: dict[bytes, str] = field(default_factory=dict)
     """What everybody who belongs or did is called: no two members alike, no two nodes."""
+
+    def namesakes(self, claim: JoinClaim) -> tuple[bool, bool]:
+        """Whether somebody who belongs bears or claims the joiner's name, and that of its node."""
+        return (
+            any(claim.member_name in (self.claimed[one], self.called[one]) for one in self.members),
+            any(claim.node_name in (self.claimed[one], self.called[one]) for one in self.nodes),
+        )
 
     @property
     def election(self) -> Election:
@@ -202,18 +210,9 @@ def _note_ends(roster: Roster, judging: Judging) -> None:
 def _name_all(roster: Roster, judging: Judging) -> None:
     """Fill in members and nodes, eldest first."""
     roles, valid = judging.roles, judging.roles.valid
-    renamed = _renamed(roster, judging)
-    roster.names = {subject: name for subject, (name, _) in renamed.items()}
     roster.heir = roles.heir(valid)
-    members = {
-        member: (member_claim(roster, member), _since(renamed, member, roles.seniority(member)))
-        for member in roles.members()
-    }
-    nodes = {
-        belonging[0]: (node_claim(roster, belonging), _since(renamed, belonging[0], ground.seniority))
-        for belonging, ground in roles.grounds.items()
-        if roles.first_belonging(belonging[0]) == belonging
-    }
+    members, nodes = _name_claims(roster, judging)
+    roster.claimed = {subject: claim.name for subject, claim in (*members.items(), *nodes.items())}
     gone = {member for member in members if roles.removals(member, valid)}
     gone_nodes = {node for node in nodes if roles.retirements(node, valid) or _owner(roles, node) in gone}
     roster.called = _hand_out(members, gone) | _hand_out(nodes, gone_nodes)
@@ -232,8 +231,54 @@ def _name_all(roster: Roster, judging: Judging) -> None:
         roster.nodes[node] = NodeInfo(node, member, roster.called[node])
 
 
-def _renamed(roster: Roster, judging: Judging) -> dict[bytes, tuple[str, Stamp]]:
-    """The names that were given later, and when."""
+class _NameClaim(NamedTuple):
+    """A name that somebody wants. Its stamp is its author's word: `doubted` unless that is an administrator."""
+
+    doubted: bool
+    suffixed: bool
+    stamp: Stamp
+    name: str
+
+
+def _name_claims(
+    roster: Roster, judging: Judging
+) -> tuple[dict[MemberId, _NameClaim], dict[NodeId, _NameClaim]]:
+    """Of all members and nodes that ever belonged: by the last renaming, else as they came."""
+    roles, renamed = judging.roles, _renamed(roster, judging)
+    here = [one for one in roles.members() if not roles.removals(one, roles.valid)]
+    trusted = {one for one in here if roles.of(one, roles.valid) is Role.ADMINISTRATOR}
+    # Any member can write an admission once more, in other words.
+    admissions: dict[JoinClaim | None, list[Fact]] = {}
+    for place, fact in enumerate(judging.facts):
+        if isinstance(fact.body, Admitted) and judging.verdicts[place]:
+            admissions.setdefault(fact.body.claim, []).append(fact)
+
+    def said(fact: Fact, subject: bytes, of_node: bool) -> _NameClaim:
+        body, suffixed = fact.body, False
+        if isinstance(body, Admitted):
+            name, suffixed = (body.claim.member_name, body.claim.node_name)[of_node], body.namesakes[of_node]
+        else:
+            assert isinstance(body, Founding | Renamed)
+            name = body.name if isinstance(body, Renamed) else (body.member_name, body.node_name)[of_node]
+        name = _unique(name, subject, [name] if suffixed else [])
+        return _NameClaim(_owner(roles, fact.author) not in trusted, suffixed, fact.record.stamp, name)
+
+    def claim(subject: bytes, came: Sequence[Belonging], of_node: bool) -> _NameClaim:
+        grounds = [roles.grounds[one] for one in came]
+        facts = [fact for one in grounds for fact in admissions.get(one.claim, one.facts[-1:])]
+        found = [
+            said(fact, subject, of_node) for fact in ([renamed[subject]] if subject in renamed else facts)
+        ]
+        return min(found, default=_NameClaim(True, False, Stamp(0, 0), Role.MEMBER.value))
+
+    return (
+        {one: claim(one, roles.came_with(one), False) for one in roles.members()},
+        {one[0]: claim(one[0], [one], True) for one in roles.grounds if roles.first_belonging(one[0]) == one},
+    )
+
+
+def _renamed(roster: Roster, judging: Judging) -> dict[bytes, Fact]:
+    """The last renaming of each."""
     best: dict[bytes, tuple[int, Fact]] = {}
     for place, fact in enumerate(judging.facts):
         if isinstance(fact.body, Renamed):
@@ -242,16 +287,7 @@ def _renamed(roster: Roster, judging: Judging) -> dict[bytes, tuple[str, Stamp]]
             if judging.verdicts[place] and (subject not in best or revision >= best[subject][0]):
                 # The facts are in their total order: of equal revisions the last one stays.
                 best[subject] = (revision, fact)
-    return {
-        subject: (fact.body.name, fact.record.stamp)
-        for subject, (_, fact) in best.items()
-        if isinstance(fact.body, Renamed)
-    }
-
-
-def _since(renamed: Mapping[bytes, tuple[str, Stamp]], subject: bytes, came: Seniority) -> Stamp:
-    """Since when somebody is called so."""
-    return renamed[subject][1] if subject in renamed else came[1]
+    return {subject: fact for subject, (_, fact) in best.items()}
 
 
 def _owner(roles: Roles, node: NodeId) -> MemberId | None:
@@ -259,40 +295,24 @@ def _owner(roles: Roles, node: NodeId) -> MemberId | None:
     return belonging[1] if belonging is not None else None
 
 
-def _hand_out(claims: Mapping[Subject, tuple[str, Stamp]], gone: Collection[Subject]) -> dict[bytes, str]:
-    """What each is called, by the name that it claims and since when.
+def _hand_out(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -> dict[bytes, str]:
+    """What each is called. Nobody claims a name that is known to be taken, so that rivals did it at once, or one of them lies.
 
-    Whoever bears a name keeps it from all who claim it later, however senior, and from those who do not belong any more.
+    Then it stays with the first for whom an administrator wrote it, or with nobody. Who belongs no more is no rival.
     """
-    taken: dict[str, bytes] = {}
+    rivals = Counter(claim.name for subject, claim in claims.items() if subject not in gone)
+    taken: dict[str, None] = {}
     called: dict[bytes, str] = {}
-    for subject in sorted(claims, key=lambda one: (one in gone, claims[one][1], one)):
-        name = called[subject] = _unique(claims[subject][0], subject, taken)
-        taken[name] = subject
+    for subject in sorted(claims, key=lambda one: (one in gone, claims[one], one)):
+        claim = claims[subject]
+        if claim.doubted and rivals[claim.name] > 1:
+            taken[claim.name] = None
+        called[subject] = _unique(claim.name, subject, taken)
+        taken[called[subject]] = None
     return called
 
 
-def member_claim(roster: Roster, member: MemberId) -> str:
-    """How the member is to be called: by the last renaming, else by the eldest of its grounds that says so."""
-    assert roster.founding is not None
-    if member in roster.names:
-        return roster.names[member]
-    if member == roster.founding.member:
-        return roster.founding.member_name
-    claims = [roster.roles.grounds[one].claim for one in roster.roles.came_with(member)]
-    return next((claim.member_name for claim in claims if claim is not None), Role.MEMBER.value)
-
-
-def node_claim(roster: Roster, belonging: Belonging) -> str:
-    """How the node is to be called: by the last renaming, else as it called itself when it came."""
-    assert roster.founding is not None
-    if belonging[0] in roster.names:
-        return roster.names[belonging[0]]
-    claim = roster.roles.grounds[belonging].claim
-    return claim.node_name if claim else roster.founding.node_name
-
-
-def _unique(name: str, owner: bytes, taken: Mapping[str, bytes]) -> str:
+def _unique(name: str, owner: bytes, taken: Collection[str]) -> str:
     """`name`, or with a suffix from the owner's id when it is taken. Ids differ, so this ends."""
     digits = SUFFIX_HEX
     shown = name

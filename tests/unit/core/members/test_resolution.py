@@ -77,7 +77,9 @@ class Club:
         claim = consent(world.group, claim, joiner.core.identity.secret)
         if judge_join(by.membership, claim, joiner.id, MembershipConfig(), world.now).code:
             return None
-        by.write(Admitted(claim, world.now.wall_s, by.membership.heads()))
+        by.write(
+            Admitted(claim, world.now.wall_s, by.membership.heads(), by.membership.roster.namesakes(claim))
+        )
         records = [record.signed for record in by.core.book.all_records("membership")]
         joiner.core.book.receive(records)
         joiner.look()
@@ -421,7 +423,7 @@ def test_a_body_of_an_unknown_kind_is_ignored() -> None:
     assert ada.membership.nodes() == before
 
 
-def test_names_are_given_and_the_elder_keeps_the_one_that_both_claim() -> None:
+def test_names_are_given_and_neither_bears_the_one_that_two_claim_at_once() -> None:
     club = Club(MEMBER, MEMBER)
     ada, ben, eve = club.people
     club.write(ben, ben.core.administering.rename_member(member_of(ben, ben), "zoe"))
@@ -430,9 +432,9 @@ def test_names_are_given_and_the_elder_keeps_the_one_that_both_claim() -> None:
         club.write(one, one.core.administering.rename_computer(one.id, "tower"))
     club.meet()
     names = club.roles()
-    assert list(names)[:2] == ["m0", "zoe"] and list(names)[2].startswith("zoe-")
+    assert [name[:4] for name in names] == ["m0", "zoe-", "zoe-"]
     computers = {info.id: info.name for info in ada.membership.nodes()}
-    assert computers == {ada.id: "n0", ben.id: "tower", eve.id: f"tower-{eve.id.hex()[:4]}"}
+    assert computers == {ada.id: "n0"} | {one.id: f"tower-{one.id.hex()[:4]}" for one in (ben, eve)}
     assert codes([lambda: ben.core.administering.rename_member(member_of(ben, ben), "m0")]) == ["name_taken"]
 
 
@@ -455,6 +457,36 @@ def test_nobody_takes_the_name_that_another_bears_nor_keeps_it_after_leaving() -
     assert former.text == f"m0 removed {members[gone]} from the group."
     computer = eve.membership.former(ben.id)
     assert computer is not None and computer.name == f"n2-{ben.id.hex()[:4]}"
+
+
+@pytest.mark.parametrize("victim", [0, 1, 2], ids=["founder", "let in by the founder", "let in by a member"])
+def test_a_backdated_claim_takes_nobodys_name(victim: int) -> None:
+    """Programs are told names, and owners say by names who may run a service."""
+    club = Club(MEMBER)
+    club.come(inviter=1)
+    gil, ada, bearer = club.come(Role.GUEST), club.people[0], club.people[victim]
+    today, club.world.now = club.world.now, club.world.now.later(-100.0)
+    for subject, is_member, name in (
+        (member_of(gil, gil), True, f"m{victim}"),
+        (gil.id, False, f"n{victim}"),
+    ):
+        club.write(gil, Renamed(subject, is_member, name, 1, gil.membership.heads()))
+    club.world.now = today
+    club.meet()
+    bears = {info.name: info.id for info in (*ada.membership.members(), *ada.membership.nodes())}
+    expected = [member_of(ada, bearer), bearer.id] if victim < 2 else [None, None]
+    assert [bears.get(f"m{victim}"), bears.get(f"n{victim}")] == expected
+
+
+def test_who_comes_with_a_name_that_is_claimed_gets_another_whoever_lets_them_in() -> None:
+    club = Club(MEMBER)
+    ada, ben = club.people
+    club.write(ben, ben.core.administering.rename_member(member_of(ben, ben), "m2"))
+    club.write(ben, ben.core.administering.rename_computer(ben.id, "n2"))
+    club.meet()
+    eve = club.come()
+    assert list(club.roles()) == ["m0", "m2", f"m2-{member_of(ada, eve).hex()[:4]}"]
+    assert [ada.membership.roster.called[one.id] for one in (ben, eve)] == ["n2", f"n2-{eve.id.hex()[:4]}"]
 
 
 def test_an_act_that_names_less_than_its_past_shows_ends_no_log_before_that_past() -> None:
