@@ -228,7 +228,10 @@ class Service(msgspec.Struct, frozen=True):
     def lets_use(self, user: Service) -> bool:
         """Whether the programs of that service may ask this one, under their own name."""
         used_by = self.specification.used_by
-        return user.owner == self.owner if used_by is None else user.id.hex() in used_by
+        if used_by is not None:
+            return user.id.hex() in used_by
+        # Anybody can give a member a service, and as its maker go on changing it.
+        return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
     def entrusted_to(self, node: NodeId, member: MemberId | None) -> bool:
         """Whether this computer, which is that member's, may master the service, run it, get its keys, and say where it is.

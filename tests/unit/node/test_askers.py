@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from colla.access.interface import ITS_MEMBER, NOBODY, Asks, ForPass, ForService
 from colla.access.reception import TurnedAway
@@ -30,6 +31,7 @@ def told(peer: bytes, asks: Asks, **shop: Any) -> list[str]:
         b"pinned": service("pinned", b"anna", uses=("shop",), runs_on=RunsOn(members=(b"anna".hex(),))),
         b"blog": service("blog", b"anna"),
         b"till": service("till", b"ben", uses=("shop",)),
+        b"gift": replace(service("gift", b"ben", uses=("shop",)), adopted_by=b"anna"),
     }
     core: Any = SimpleNamespace(
         catalogue=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
@@ -66,6 +68,7 @@ def test_a_list_of_users_is_the_whole_list() -> None:
         (b"ben", ForService(b"blog")),
         (b"gil", ForService(b"front")),
         (b"anna", ForService(b"till")),
+        (b"ben", ForService(b"gift")),
     ],
 )
 def test_a_claim_that_does_not_hold_is_nobodys(peer: bytes, asks: Asks) -> None:

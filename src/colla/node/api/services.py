@@ -278,7 +278,8 @@ def _user(call: Call[Any], name: str) -> str:
     """The id of a service in `used_by`. A short name may be anybody's by the next deploy: here it means one of the member's own."""
     core = call.core
     me = core.membership.owner_of(core.identity.node)
-    for service in core.catalogue.services():
+    # Anybody can give a member a service: what the member made comes first.
+    for service in sorted(core.catalogue.services(), key=lambda one: one.owner != one.specification.owner):
         names = (service.id.hex(), f"{service.name}--{core.member_name(service.owner)}")
         if name in names or (name == service.name and service.owner == me):
             return service.id.hex()
