@@ -2,7 +2,7 @@
 
 A browser tells no path of this computer, only names and contents; they are written below a folder of their own. Invariants: nothing is
 written elsewhere, whatever the names are; what is dropped is bounded in files and bytes, leaves room on the disk, and is gone when it is
-deployed, refused, or older than `KEPT_S`.
+deployed or refused; what was left unfinished goes at the first drop after `KEPT_S`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from colla.client.deploying import (
     BUILT_FOLDERS,
     COMPOSE_NAMES,
     MODULE_SUFFIX,
+    PRIVATE_NAMES,
     DeployPlan,
     Said,
     name_like,
@@ -75,10 +76,14 @@ class Dropped:
         self._node = node
         self._folder = node.folder / FOLDER
         self._heaps: dict[str, Heap] = {}
+        self._clearing = asyncio.Lock()
+        self._cleared = False
 
     async def take(self, heap_id: str, parts: list[str], pieces: AsyncIterator[bytes]) -> types.Done:
         """Write one file, named by the parts of its path. Raises `CollaError`: `bad_request`, `too_large`, `disk_full`."""
-        heap = await self._heap(heap_id)
+        # A browser sends several files at once: none is written while another still clears the place.
+        async with self._clearing:
+            heap = await self._heap(heap_id)
         wrong = [part for part in parts if part in ("", ".", "..") or "/" in part or "\0" in part]
         if (
             wrong
@@ -115,11 +120,11 @@ class Dropped:
         if heap_id not in self._heaps:
             old = [one for one, heap in self._heaps.items() if heap.touched_s < now - KEPT_S]
             gone = [self._heaps.pop(one).folder for one in old]
-            # Nothing is there that this node does not know: what is, was left by a crash.
-            gone += [self._folder] if not self._heaps else []
+            # What is there before the first drop was left by a crash. Later it may be what is being deployed.
+            gone += [] if self._cleared else [self._folder]
             for folder in gone:
                 await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-            self._heaps.setdefault(heap_id, Heap(self._folder / heap_id, now))
+            self._heaps[heap_id], self._cleared = Heap(self._folder / heap_id, now), True
         heap = self._heaps[heap_id]
         heap.touched_s = now
         return heap
@@ -155,8 +160,14 @@ class Dropped:
 def recognise(folder: Path, name: str = "") -> DeployPlan:
     """What was dropped into the folder, as a plan. One folder, or one file that is a whole service, is taken for itself.
 
-    Files among which there is neither a program nor a page become a page that shows them. Raises `CollaError` as `plan_deploy`.
+    Files among which there is neither a program nor a page become a page that shows them. Raises `CollaError`: `looks_private`, and as `plan_deploy`.
     """
+    private = (
+        path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.name in PRIVATE_NAMES
+    )
+    if found := next((path for path in private if not is_left_out(path)), None):
+        text = f"{found} looks private, and everybody in the group could read it."
+        raise CollaError("looks_private", text, "Take it out. If it is meant, `colla deploy` takes it.")
     inside = sorted(folder.iterdir())
     root = inside[0] if len(inside) == 1 else folder
     said = Said(name=name_like(name) or None)

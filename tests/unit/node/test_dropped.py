@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,6 +51,31 @@ async def test_files_are_written_below_their_own_folder_whatever_they_are_called
         with pytest.raises(CollaError, match="needs an id"):
             await taking.take(heap, ["x"], pieces(b"x"))
     assert names_below(tmp_path) == ["index.html"]
+
+
+async def test_files_that_come_at_once_do_not_clear_each_other_away(
+    taking: Dropped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clearing: list[Path] = []
+
+    async def in_thread(work: Any, *arguments: Any, **more: Any) -> Any:
+        if work is shutil.rmtree:
+            clearing.append(arguments[0])
+            # A second thread gets its turn only when the first file is written.
+            await (asyncio.sleep(0) if len(clearing) == 1 else first)
+        return work(*arguments, **more)
+
+    monkeypatch.setattr(asyncio, "to_thread", in_thread)
+    first, second = (asyncio.create_task(taking.take(HEAP, [name], pieces(b"x"))) for name in "ab")
+    await asyncio.gather(first, second)
+    assert sorted(names_below(tmp_path)) == ["a", "b"]
+
+
+@pytest.mark.parametrize("private", [".env", "home/.ssh/config", "id_rsa"])
+def test_what_looks_private_is_not_given_to_the_group_unasked(tmp_path: Path, private: str) -> None:
+    assert recognise(drop(tmp_path, "site/index.html", "site/.git/HEAD", "site/.venv/id_rsa"))
+    with pytest.raises(CollaError, match="everybody in the group"):
+        recognise(drop(tmp_path, f"site/{private}"))
 
 
 def names_below(folder: Path) -> list[str]:
