@@ -13,6 +13,8 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
+STRANGER_PROCESSES_MAX = 1024
+"""A service chooses its own limit of processes, and nothing is reserved for them: a stranger's could choose all there are."""
 REPLICAS_GIVEN_MAX = 4096
 ENCODED_BYTES_MAX = 2048
 """Every announcement carries the whole contribution."""
@@ -175,6 +177,10 @@ def refuses(
     named = specification.owner.hex() in gives.members
     if gives.members and not named:
         return Refused("member_not_allowed", "the owner does not run this member's services")
+    if specification.limits.processes > STRANGER_PROCESSES_MAX and not (own or named):
+        return Refused(
+            "too_many_processes", f"others' services get {STRANGER_PROCESSES_MAX} processes at most"
+        )
     if any(name in gives.denied_members for name in names):
         return Refused("member_denied", "the owner refuses this member's services")
     if gives.only_labels and not any(label in gives.only_labels for label in specification.labels.items()):

@@ -9,6 +9,7 @@ import pytest
 
 from colla.client.types import DeployRequest
 from colla.environments.protocol import ReplicaSpec
+from colla.model.contribution import Contribution, refuses
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.service import (
     HealthCheck,
@@ -93,3 +94,19 @@ def test_who_may_run_a_service_is_who_its_owner_says_and_the_owner() -> None:
         assert named.entrusted_to(attic, member) == (member is not None)
     assert not wiki(named.specification.runs_on, adopted_by=cleo).entrusted_to(laptop, ana)
     assert wiki(named.specification.runs_on, adopted_by=cleo).entrusted_to(laptop, cleo)
+
+
+def test_a_stranger_cannot_choose_a_limit_of_processes_that_is_none() -> None:
+    greedy = SignedSpecification(
+        "forks",
+        "process",
+        owner=b"ben",
+        version=1,
+        object=b"",
+        object_bytes=0,
+        limits=Limits(processes=2**22),
+    )
+    refused = refuses(Contribution(), b"anna", greedy, "ben", "bubblewrap")
+    assert refused is not None and refused.code == "too_many_processes"
+    assert refuses(Contribution(), b"ben", greedy, "ben", "bubblewrap") is None
+    assert refuses(Contribution(members=(b"ben".hex(),)), b"anna", greedy, "ben", "bubblewrap") is None
