@@ -8,19 +8,25 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check same format reference bench fuzz chaos lies paper scale hunt soak lock clean
+.PHONY: help demo bundle bundle-test test check same format reference bench fuzz chaos lies paper scale hunt soak lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
-	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1@\2/p' Makefile | while IFS=@ read -r what why; do \
-	  printf '%-14s %s\n' "$$what" "$$why"; done
-	@echo "The program is $(BIN)/colla; begin with: $(BIN)/colla --help"
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1@\2/p' Makefile | while IFS=@ read -r what why; do \
+	  printf '%-18s %s\n' "$$what" "$$why"; done
+	@echo 'To call colla by its name in this terminal: export PATH="$(CURDIR)/$(BIN):$$PATH"'
 
 demo: $(INSTALLED) ## six nodes lose computers one by one and keep two services alive (KEEP=1, SITE=folder)
 	@$(BIN)/colla demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
 
 test: $(INSTALLED) ## run every test; skips and their reasons stand at the end (ARGS="-k presence")
 	@$(BIN)/python -m pytest -n 3 --dist loadscope $(ARGS)
+
+bundle: $(INSTALLED) ## pack colla with its own Python into dist/colla.sh: then invitations install it
+	@$(BIN)/python tools/bundle.py
+
+bundle-test: $(INSTALLED) ## friends on a bare system without Python join by the line and by the file (root, debootstrap)
+	@$(BIN)/python tools/bundle_test.py $(ARGS)
 
 check: $(INSTALLED) ## formatting, lint, types and the layers
 	@$(BIN)/ruff format --check --quiet . || { echo "make format mends this" >&2; exit 1; }

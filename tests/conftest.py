@@ -53,6 +53,9 @@ settings.register_profile("people", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "people")
 
+# Invitations are the same whether or not somebody has made a bundle in this checkout.
+os.environ["COLLA_BUNDLE"] = ""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--run-long", action="store_true", help="run the tests marked slow as well")

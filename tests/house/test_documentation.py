@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # The only commands that may stand in a block that is not run here: they fetch and install the project,
 # run all tests (and so these), or take minutes and are run elsewhere.
 NEED_NOT_RUN = re.compile(
-    r"(git clone .*|cd colla|make( (demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
+    r"(git clone .*|cd colla|export PATH=\S+/\.venv/bin:\S+|make( (bundle|demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
 

@@ -116,6 +116,7 @@ class Session:
             "/sbin",
         ]
         return {
+            "COLLA_BUNDLE": "",
             "HOME": str(self.home),
             "PATH": ":".join(programs),
             "LANG": "C.UTF-8",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import time
+from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from colla.cli.command import GROUP_PANEL, SERVICES_PANEL, Here, YesOption, command, commands, understood
@@ -18,6 +20,7 @@ from colla.cli.output import (
     short_id,
     size_text,
 )
+from colla.client.bundle import MAKE_HINT, find_bundle, needs, write_invitation
 from colla.client.types import (
     ChangedAnswer,
     ComputerReport,
@@ -30,7 +33,7 @@ from colla.client.types import (
 from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
-INSTALL_LINE = "# Install colla from a checkout of its source: in that folder, pip install ."
+INSTALL_LINE = "# Install colla from a checkout of its source: its README says how."
 EXPIRY_S_MAX = 366 * 24 * 3600.0
 
 MemberArgument = Annotated[str, typer.Argument(help="The member's name, as `colla members` shows it.")]
@@ -73,20 +76,29 @@ async def invite(
     member: Annotated[
         str, typer.Option("--for", help="For a computer of this member, who lost theirs.", metavar="MEMBER")
     ] = "",
+    file: Annotated[
+        bool, typer.Option("--file", help="Write one file that installs colla and joins.")
+    ] = False,
     qr: Annotated[bool, typer.Option("--qr", help="Show a QR code as well.")] = False,
 ) -> None:
-    """Invite a person, or a further computer of yours: prints two lines to paste into a chat.
+    """Invite a person, or a further computer of yours: prints a line to paste into a chat.
 
     The ticket lets one computer in, or as many as --uses says. Treat it like a key: whoever has it can join until it expires,
     is used, or is revoked (`colla tickets`). Guests use services, they offer none.
+
+    Where colla came by an invitation, and after `make bundle`, the line installs colla too.
     """
     expiry_s = understood(parse_duration, expires, "--expires")
     if not 0 < expiry_s <= EXPIRY_S_MAX:
         raise typer.BadParameter("a ticket can be used for a year at most", param_hint="--expires")
+    bundle = find_bundle() if file else None
+    if file and bundle is None:
+        raise CollaError("no_bundle", "This computer has no bundle of colla to put into a file.", MAKE_HINT)
     async with here.client() as client:
         answer = await client.invite(InviteRequest(my_computer, expiry_s, role, uses, member))
+    written = write_invitation(Path(), answer.group_name, answer.ticket, bundle) if bundle else None
     if here.out.json:
-        here.out.answer(answer)
+        here.out.answer({**msgspec.structs.asdict(answer), "file": str(written)} if written else answer)
         return
     computers = "another computer" if uses == 1 else f"{uses} more computers"
     whom = "one person" if uses == 1 else f"{uses} persons"
@@ -95,12 +107,36 @@ async def invite(
     elif role != "member":
         whom = f"{whom} as {role}"
     until = moment_text(answer.expires_s)
-    here.out.note(f"For {whom}, until {until}. Send these two lines; treat them like a key.")
-    here.out.say(INSTALL_LINE)
-    # `echo` is a part of the shell: the ticket is the argument of no process.
-    here.out.say(f"echo {answer.ticket} | colla join")
+    here.out.note(f"For {whom}, until {until}. Send this; treat it like a key.")
+    if bundle and written:
+        here.out.say(str(written))
+        here.out.note(
+            f"They save this file and type `sh {written}`: it installs colla and joins, on {needs(bundle)}."
+        )
+    else:
+        _say_line(here, answer)
     if qr:
         here.out.say(_qr_text(answer))
+
+
+def _say_line(here: Here, answer: InviteAnswer) -> None:
+    out, install = here.out, answer.install
+    as_file = "`colla invite --file` writes a file that brings colla anywhere."
+    if install is None or not install.line:
+        out.say(INSTALL_LINE)
+        # `echo` is a part of the shell: the ticket is the argument of no process.
+        out.say(f"echo {answer.ticket} | colla join")
+        out.note(f"{install.problem} {as_file}" if install else MAKE_HINT)
+        return
+    out.say(install.line)
+    out.note(
+        f"In a terminal it installs colla and joins, on {install.needs}. Who has colla pastes it into `colla join`."
+    )
+    out.note(
+        as_file
+        if install.anywhere
+        else f"It is sure to find colla only in this computer's network. {as_file}"
+    )
 
 
 def _qr_text(answer: InviteAnswer) -> str:
@@ -391,6 +427,7 @@ def add(app: typer.Typer, group: typer.Typer) -> None:
         GROUP_PANEL,
         examples=(
             "colla invite",
+            "colla invite --file",
             "colla invite --expires 12h --qr",
             "colla invite --role guest --uses 20",
             "colla invite --my-computer",

@@ -378,13 +378,25 @@ class InviteRequest(msgspec.Struct, frozen=True):
     member: str = ""
 
 
+class InstallReport(msgspec.Struct, frozen=True):
+    """The `line` that installs colla and joins, on such computers as `needs` says. It works `anywhere`, or for sure only in this
+    computer's network; it is empty where nobody can hand the bundle out, and `problem` says why this computer cannot.
+    """
+
+    line: str
+    anywhere: bool
+    needs: str
+    problem: str = ""
+
+
 class InviteAnswer(msgspec.Struct, frozen=True):
-    """The ticket as text."""
+    """The ticket as text; `install` where this computer has a bundle."""
 
     ticket: str
     group_name: str
     expires_s: float
     copies: int
+    install: InstallReport | None = None
 
 
 # -- who belongs: roles, removals, names, tickets, and whose a service is

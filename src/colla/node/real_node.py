@@ -45,6 +45,7 @@ from colla.node import last_seconds
 from colla.node.api import ROUTES
 from colla.node.api.routes import Api
 from colla.node.attached_programs import AttachedPrograms
+from colla.node.bundle_door import BUNDLE_STREAM, BundleDoor
 from colla.node.chores import Chores
 from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
@@ -188,11 +189,12 @@ class Node:
         self.ways_door = WaysDoor(
             core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses())
         )
+        self.bundle_door = BundleDoor(core, links, self.settings)
         self.programs = AttachedPrograms(self.settings, replicas, self.contribute)
         self.joining = Joining(self.settings, read_key(self.folder, MEMBER_KEY).seed, asking.ask)
         self.api = Api(self.folder, ROUTES, self)
         doors = (self.gateway, self.forwards, self.relaying, self.group_door, self.ways_door, self.api)
-        for part in (self.files, *doors):
+        for part in (self.files, self.bundle_door, *doors):
             stack.push_async_callback(part.close)
 
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
@@ -259,6 +261,7 @@ class Node:
             spawn(self._discover())
             spawn(self._watch_room())
             spawn(self.damages.keep_verifying(self.replicas))
+            spawn(self.bundle_door.run())
             await self.gateway.open_own(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(gives.gateway)
             await self.relaying.start(gives.relay)
@@ -472,6 +475,8 @@ class Node:
             self._chores.spawn(serve_objects(stream, self.objects))
         elif kind == TUNNEL_STREAM:
             self._chores.spawn(self.tunnels.serve(peer, stream))
+        elif kind == BUNDLE_STREAM:
+            self._chores.spawn(self.bundle_door.serve(stream))
         elif kind == QUESTION_STREAM:
             self._chores.spawn(self.questions.serve(peer, stream))
         else:

@@ -61,7 +61,7 @@ function Invite({ look }) {
     const invitation = await ask('POST', 'invite', { my_computer: whom === 'mine', role: whom === 'guest' ? 'guest' : 'member' })
     // Capitals make a code of fewer squares, and the same ticket.
     const code = await ask('POST', 'page/code', { text: invitation.ticket.toUpperCase() })
-    return { ...invitation, code, line: `echo ${invitation.ticket} | colla join` }
+    return { ...invitation, code, line: invitation.install?.line || `echo ${invitation.ticket} | colla join` }
   }, look)
   const submit = event => { event.preventDefault(); make() }
   const take = async () => { await navigator.clipboard.writeText(made.line); copy(true) }
@@ -75,7 +75,7 @@ function Invite({ look }) {
       <svg class="code" viewBox=${`0 0 ${made.code.size} ${made.code.size}`} role="img" aria-label=${words.code}><path d=${made.code.path} /></svg>
       <div><b>${words.ready}</b><code tabindex="0">${made.line}</code>
         <button type="button" onClick=${take}>${copied ? words.copied : words.copy}</button>
-        <p class="soft">${words.howto} ${words.until(day(made.expires_s))}</p></div>
+        <p class="soft">${made.install?.line ? words.installs(made.install) : words.howto} ${words.until(day(made.expires_s))}</p></div>
     </div>`}
   <//>`
 }

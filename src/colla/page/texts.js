@@ -139,6 +139,7 @@ export const texts = {
     copied: 'Copied',
     until: when => `It counts until ${when}. Whoever has it can join, so send it as you would send a key.`,
     howto: 'On the other computer it is pasted into a terminal, where colla is installed.',
+    installs: ({ needs, anywhere }) => `Pasted into a terminal, it installs colla too (on ${needs})${anywhere ? '' : ', for sure only in this network'}. For a file to send instead: colla invite --file.`,
     open: 'Open invitations',
     ticket: (ticket, when) => `${ticket.member ? `For a computer of ${ticket.member}` : ticket.uses === 1 ? 'For one person' : `For ${ticket.uses} people`}, until ${when}`,
     by: inviter => `by ${inviter}`,

@@ -23,8 +23,9 @@ from colla.core.contract.bounds import MembershipConfig
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import Identity
-from colla.core.members.facts import HEADS_MAX, USES_MAX, JoinClaim, Ticket, sign_claim
+from colla.core.members.facts import HEADS_MAX, USES_MAX, JoinClaim, Ticket, role_to_invite, sign_claim
 from colla.core.members.membership import Membership
+from colla.core.members.resolution import TicketStanding
 from colla.core.presence.presence import Presence
 from colla.model.contribution import AgentKind
 from colla.model.errors import UNDECODABLE, CollaError
@@ -135,6 +136,19 @@ def make_invitation(
         chosen,
     )
     return Invitation(body, write_ticket(text))
+
+
+def fate(membership: Membership, author: NodeId, standing: TicketStanding, wall_s: float) -> str:
+    """What has become of a ticket by this Unix time: `revoked`, `used`, `void`, `expired` or `open`."""
+    (offer, *_) = [fact.body for fact in standing.offers if isinstance(fact.body, Ticket)]
+    role = membership.role(offer.inviter)
+    if standing.revoked:
+        return "revoked"
+    if len(standing.admitted) >= standing.uses:
+        return "used"
+    if membership.node(author) is None or role is None or role.rank < role_to_invite(offer).rank:
+        return "void"
+    return "expired" if offer.expires_s < wall_s else "open"
 
 
 def contacts(me: NodeId, membership: Membership, presence: Presence) -> list[Contact]:

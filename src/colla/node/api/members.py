@@ -11,7 +11,7 @@ from colla.client import types
 from colla.core.contract.events import Request
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
-from colla.core.members.facts import Ticket, role_to_invite
+from colla.core.members.facts import Ticket
 from colla.core.members.requests import (
     GiveRole,
     GroupChanged,
@@ -24,7 +24,7 @@ from colla.core.members.requests import (
     TicketIssued,
 )
 from colla.core.members.resolution import TicketStanding
-from colla.core.members.tickets import read_ticket
+from colla.core.members.tickets import fate, read_ticket
 from colla.core.services.requests import AdoptService, ModifyService, NameDelegates, Written
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -157,7 +157,10 @@ async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
         InvitePerson(body.my_computer, body.expiry_s, body.role, body.uses, member)
     )
     ticket = read_ticket(issued.text)
-    return types.InviteAnswer(issued.text, ticket.group_name, ticket.expires_s, issued.copies)
+    install = await call.node.bundle_door.offer(issued.text)
+    return types.InviteAnswer(
+        issued.text, ticket.group_name, ticket.expires_s, issued.copies, install=install
+    )
 
 
 async def _change(call: Call[Any], request: Request) -> types.ChangedAnswer:
@@ -260,21 +263,9 @@ def _report(call: Call[Any], author: NodeId, ticket: bytes, standing: TicketStan
         uses=standing.uses,
         used_by=tuple(names),
         expires_s=offer.expires_s,
-        fate=_fate(call, author, offer, standing),
+        fate=fate(core.membership, author, standing, time.time()),
         mine=core.membership.owner_of(core.identity.node) == offer.inviter,
     )
-
-
-def _fate(call: Call[Any], author: NodeId, offer: Ticket, standing: TicketStanding) -> str:
-    membership = call.core.membership
-    role = membership.role(offer.inviter)
-    if standing.revoked:
-        return "revoked"
-    if len(standing.admitted) >= standing.uses:
-        return "used"
-    if membership.node(author) is None or role is None or role.rank < role_to_invite(offer).rank:
-        return "void"
-    return "expired" if offer.expires_s < time.time() else "open"
 
 
 @routes.delete("tickets/{id}", *_CHANGING, "no_change")

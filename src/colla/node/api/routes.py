@@ -39,6 +39,7 @@ from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
 from colla.node.attached_programs import AttachedPrograms
+from colla.node.bundle_door import BundleDoor
 from colla.node.durable_files import replace_file
 from colla.node.files import Files
 from colla.node.findings import Damages
@@ -109,6 +110,7 @@ class NodeParts(Protocol):
     forwards: Forwards
     gateway: GatewayDoors
     relaying: Relaying
+    bundle_door: BundleDoor
     replicas: Replicas
     questions: ReplicaQuestions
     programs: AttachedPrograms
