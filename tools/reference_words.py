@@ -16,6 +16,7 @@ SETTINGS = {
     "gateway_port": "TCP port of this computer's gateway, on 127.0.0.1 only.",
     "gateway_port_fixed": "Whether the node refuses to start when that port is taken; otherwise it takes another one and tells its owner.",
     "router": "Ask the home's router to open this node's ports (PCP, NAT-PMP, UPnP). `COLLA_ROUTER=off` in the environment overrules it.",
+    "introducer": "The URL of a relay outside the group through which this node can be reached; set by `--introducer` of `invite` and `join`.",
     "lan_discovery": "Find the group's other computers on the local network by multicast DNS.",
     "ticket": "The ticket while this computer has not been let in yet; empty afterwards.",
     "peers": "Whom to ask first, until the group has let this computer in.",

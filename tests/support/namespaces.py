@@ -14,7 +14,8 @@ import asyncio
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -23,6 +24,8 @@ from computers import Computer
 HOLD = ("sleep", "infinity")
 INTERNET = "192.88.99"
 """Real global addresses, or nodes would not take them for public. Nobody has them any more (RFC 7526)."""
+INTERNET6 = "3ffe:1"
+"""The same for IPv6 (RFC 3701)."""
 IPTABLES = ("iptables", "iptables-legacy")
 NAT_RULE = ("-t", "nat", "-A", "POSTROUTING", "-o", "wan0", "-j", "MASQUERADE")
 FORWARDING = "/proc/sys/net/ipv4/ip_forward"
@@ -74,7 +77,7 @@ class Network:
     def __exit__(self, *_: object) -> None:
         for holder in reversed(self._holders):
             holder.kill()
-            holder.wait()
+            holder.communicate()
 
     def add(self, name: str) -> list[str]:
         """A further computer; returns the prefix for commands that run on it."""
@@ -156,6 +159,42 @@ class Home:
             known = ("-m", "conntrack", "--ctstate", "ESTABLISHED,RELATED", "-j", "ACCEPT")
             _run([*prefix, program, "-A", chain, "-i", "wan0", *known])
             _run([*prefix, program, "-A", chain, "-i", "wan0", "-j", "DROP"])
+
+    def answers(self, outside: str, *words: str) -> Callable[[], int]:
+        """The router answers who asks for a port, as `routers.py` says. Returns what tells how often it was asked."""
+        program = (sys.executable, str(Path(__file__).with_name("routers.py")), nat_program())
+        command = [*self._router, *program, f"{self._inner_prefix}.1", outside, *words]
+        router = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        self._network._holders.append(router)
+        assert router.stdout and router.stdout.readline()
+
+        def asked() -> int:
+            assert router.stdin and router.stdout
+            router.stdin.write(b"\n")
+            return int(router.stdout.readline())
+
+        return asked
+
+    def opened(self) -> int:
+        """How many ports the router forwards."""
+        return subprocess.check_output([*self._router, nat_program(), "-t", "nat", "-S"]).count(b"DNAT")
+
+    def give_ipv6(self, computer: Sequence[str], number: int, other: int) -> None:
+        """This computer gets a global address, behind a firewall, and a way to the home with the `other` number."""
+        firewall = f"{nat_program().replace('iptables', 'ip6tables')} -A FORWARD -i wan0"
+        outside = f"""
+            echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
+            ip addr add {INTERNET6}::{number}/64 dev wan0 nodad
+            ip addr add fe80::1/64 dev lan0 nodad
+            ip route add {INTERNET6}:{number}::/64 dev lan0
+            ip route add {INTERNET6}:{other}::/64 via {INTERNET6}::{other}
+            {firewall} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
+            {firewall} -j DROP"""
+        inside = f"""
+            ip addr add {INTERNET6}:{number}::2/64 dev home0 nodad
+            ip route add default via fe80::1 dev home0"""
+        _run([*self._router, "sh", "-ec", outside])
+        _run([*computer, "sh", "-ec", inside])
 
     def add(self, name: str) -> list[str]:
         """A further computer at home; returns the prefix for commands that run on it."""

@@ -51,10 +51,10 @@ class Router:
         class Packet(BaseRequestHandler):
             def handle(self) -> None:
                 router.heard += 1
-                if answer := router.answer(self.request[0], self.client_address[0].removeprefix("::ffff:")):
+                if answer := router.answer(self.request[0], self.client_address[0]):
                     self.request[1].sendto(answer, self.client_address)
 
-        return self._run(Door((ip, port), Packet))
+        return self._run(Door(socket.getaddrinfo(ip, port)[0][4], Packet))
 
     def answer(self, asked: bytes, sender: str) -> bytes:
         if asked.startswith(b"M-SEARCH") and "UPnP" in self.words:
@@ -139,9 +139,11 @@ def main(iptables: str, inside: str, outside: str, *words: str) -> None:
 
     router = Router(inside, outside, words)
     router.forward = forward
-    router.listen("::" if "PCP6" in words else inside, 5351)
+    router.listen(inside, 5351)
+    if "PCP6" in words:
+        router.listen("fe80::1%lan0", 5351)
     group = socket.inet_aton("239.255.255.250") + socket.inet_aton(inside)
-    router.listen("", 1900).setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
+    router.listen("0.0.0.0", 1900).setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
     # One line now, and one for each line that comes: how often it was asked.
     print(router.heard, flush=True)
     for _ in sys.stdin:

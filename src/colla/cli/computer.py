@@ -308,9 +308,23 @@ async def leave(
 
 async def connect(
     here: Here,
-    address: Annotated[str, typer.Argument(metavar="ADDRESS", help="HOST:PORT of a computer of the group.")],
+    address: Annotated[
+        str,
+        typer.Argument(
+            metavar="ADDRESS", help="HOST:PORT of a computer of the group, or what a joiner sent back."
+        ),
+    ],
 ) -> None:
-    """Reach out to a computer of the group at an address, as when all addresses have changed."""
+    """Reach out to a computer of the group at an address, as when all addresses have changed.
+
+    Or to somebody whom you invited and whose `colla join` shows a line to send back: that line is this command.
+    """
+    if "@" in address:
+        async with here.client() as client:
+            with here.out.progress("calling their computer"):
+                joined = await client.answer_line(address)
+        here.out.result(joined, f"{joined.computer} has joined.")
+        return
     name, _, port = address.rpartition(":")
     if not name or not port.isdigit() or not 0 < int(port) < 65536:
         raise typer.BadParameter(

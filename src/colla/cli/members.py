@@ -39,6 +39,15 @@ EXPIRY_S_MAX = 366 * 24 * 3600.0
 MemberArgument = Annotated[str, typer.Argument(help="The member's name, as `colla members` shows it.")]
 ComputerArgument = Annotated[str, typer.Argument(help="The computer's name, as `colla nodes` shows it.")]
 NewNameArgument = Annotated[str, typer.Argument(help="The new name.", metavar="NEW")]
+IntroducerOption = Annotated[
+    str,
+    typer.Option(
+        "--introducer",
+        metavar="URL",
+        help="From now on meet through this iroh relay outside the group, as https://euc1-1.relay.n0.iroh.link of the company"
+        " n0; or none. It sees your addresses, when you talk and how much, never what.",
+    ),
+]
 ReasonOption = Annotated[str, typer.Option("--reason", help="Why; everybody can read it.")]
 
 
@@ -80,6 +89,7 @@ async def invite(
         bool, typer.Option("--file", help="Write one file that installs colla and joins.")
     ] = False,
     qr: Annotated[bool, typer.Option("--qr", help="Show a QR code as well.")] = False,
+    introducer: IntroducerOption = "",
 ) -> None:
     """Invite a person, or a further computer of yours: prints a line to paste into a chat.
 
@@ -95,7 +105,7 @@ async def invite(
     if file and bundle is None:
         raise CollaError("no_bundle", "This computer has no bundle of colla to put into a file.", MAKE_HINT)
     async with here.client() as client:
-        answer = await client.invite(InviteRequest(my_computer, expiry_s, role, uses, member))
+        answer = await client.invite(InviteRequest(my_computer, expiry_s, role, uses, member, introducer))
     written = write_invitation(Path(), answer.group_name, answer.ticket, bundle) if bundle else None
     if here.out.json:
         here.out.answer({**msgspec.structs.asdict(answer), "file": str(written)} if written else answer)
@@ -117,6 +127,8 @@ async def invite(
         _say_line(here, answer)
     if qr:
         here.out.say(_qr_text(answer))
+    if answer.outlook:
+        here.out.note(answer.outlook, "yellow")
 
 
 def _say_line(here: Here, answer: InviteAnswer) -> None:

@@ -43,7 +43,8 @@ from colla.model.contribution import GIVES_NOTHING, Contribution
 from colla.model.errors import CollaError, full_disk
 
 START_TIMEOUT_S = 40.0
-JOIN_TIMEOUT_S = 30.0
+JOIN_TIMEOUT_S = 600.0
+"""Time for a line to go back through a chat."""
 STOP_TIMEOUT_S = 20.0
 END_TIMEOUT_S = 10.0
 START_ERRORS = "start.err"
@@ -68,6 +69,13 @@ PortOption = Annotated[
 GatewayPortOption = Annotated[
     int | None,
     typer.Option("--gateway-port", min=0, max=65535, help="TCP port of the gateway on this computer (8642)."),
+]
+IntroducerOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--introducer/--no-introducer",
+        help="Use the relay outside the group that the ticket names; else you are asked.",
+    ),
 ]
 LanOption = Annotated[
     bool,
@@ -191,6 +199,7 @@ async def join(
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     timeout: Annotated[float, typer.Option("--timeout", min=1.0, help="Seconds to wait.")] = JOIN_TIMEOUT_S,
+    introducer: IntroducerOption = None,
 ) -> None:
     """Join a group with a ticket, and start this computer's node.
 
@@ -223,12 +232,15 @@ async def join(
         port,
         gateway_port,
         lan,
+        _agreed_introducer(here, text, introducer),
     )
     try:
         text = f"asking the computers of {folder.name} to let this one in"
         with here.out.progress(text) as progress:
             await start_in_background(folder)
-            node = await _wait_until_joined(folder, timeout, lambda why: progress.update(f"{text}: {why}"))
+            node = await _wait_until_joined(
+                here, folder, timeout, lambda why: progress.update(f"{text}: {why}")
+            )
     except BaseException:
         # An attempt that was cut off earlier may have been granted: its keys are not thrown away.
         await _stop(folder)
@@ -252,8 +264,31 @@ def _turn_to_person() -> bool:
     return sys.stdin.isatty()
 
 
-async def _wait_until_joined(folder: Path, timeout_s: float, tell: Callable[[str], None]) -> NodeReport:
+def _agreed_introducer(here: Here, ticket: str, agreed: bool | None) -> str:
+    """The ticket's introducer, if the person wants it; where nobody can answer, nobody does."""
+    from colla.node.group_folder import introducer_of
+
+    url = introducer_of(ticket)
+    if url and agreed is None and not here.out.json and _turn_to_person():
+        here.out.note(f"This ticket offers to meet through {url}, which is outside the group.")
+        here.out.note("It would see your addresses, when you talk and how much, never what.")
+        agreed = here.out.ask("Use it?", default=False)
+    return url if agreed else ""
+
+
+async def _wait_until_joined(
+    here: Here, folder: Path, timeout_s: float, tell: Callable[[str], None]
+) -> NodeReport:
+    shown = ""
+
     def settled(report: NodeReport) -> bool:
+        nonlocal shown
+        if report.no_way and report.no_way.line != shown:
+            shown = report.no_way.line
+            say = here.out.warn if here.out.json else here.out.note
+            say(f"No way leads to the group yet. {report.no_way.why}")
+            say("Send this line to who invited you, and leave this running:")
+            say(shown)
         if report.join_problem:
             tell(report.join_problem)
         return report.joined or bool(report.join_problem and not report.join_again)
@@ -264,12 +299,12 @@ async def _wait_until_joined(folder: Path, timeout_s: float, tell: Callable[[str
         return node
     if node.join_problem and not node.join_again:
         raise CollaError("join_refused", node.join_problem)
-    if node.join_problem:
+    if node.join_problem and not node.no_way:
         raise CollaError("timeout", node.join_problem, "Then join again, with the same ticket.")
     raise CollaError(
         "timeout",
         f"No computer of {node.group_name} answered within {timeout_s:.0f} s.",
-        "At least one of them must be on and reachable; `colla doctor` there says whether it is. Then join again.",
+        f"{node.no_way.why if node.no_way else 'One of them must be on and reachable.'} You can join again with the same ticket.",
     )
 
 

@@ -500,6 +500,10 @@ class Client:
         """Try to reach a node of the group at this address."""
         await self._call("POST", "connect", types.Done, types.ConnectRequest(address))
 
+    async def answer_line(self, line: str) -> types.AnswerLineAnswer:
+        """Dial the joiner who sent this line back, until it has joined. Raises `CollaError` (`bad_line`, `no_way`)."""
+        return await self._call("POST", "answer-line", types.AnswerLineAnswer, types.AnswerLineRequest(line))
+
     async def leave(self, *, now: bool = False, anyway: bool = False) -> None:
         """Say goodbye and stop this node; its replicas stop too. Does not need any other node."""
         await self._call("POST", "leave", types.Done, types.LeaveRequest(now, anyway))

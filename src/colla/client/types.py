@@ -44,6 +44,13 @@ class ComputerHas(msgspec.Struct, frozen=True):
     disk_free_bytes: int = 0
 
 
+class NoWay(msgspec.Struct, frozen=True):
+    """Nobody of the group has answered this joiner: why, and the line to send back to who invited."""
+
+    why: str
+    line: str
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """This computer's node. `joined` is false while the group has not admitted it: `join_problem` says why, and
     `join_again` whether it goes on trying.
@@ -72,6 +79,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     uptime_s: float
     join_again: bool = False
     has: ComputerHas = ComputerHas()
+    no_way: NoWay | None = None
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
@@ -91,6 +99,18 @@ class ConnectRequest(msgspec.Struct, frozen=True):
     """An address (`host:port`) where a node of the group may be reached."""
 
     address: str
+
+
+class AnswerLineRequest(msgspec.Struct, frozen=True):
+    """The line that `colla join` showed to who was invited."""
+
+    line: str
+
+
+class AnswerLineAnswer(msgspec.Struct, frozen=True):
+    """The name of the computer that has joined."""
+
+    computer: str
 
 
 class LeaveRequest(msgspec.Struct, frozen=True):
@@ -368,7 +388,8 @@ class StatusReport(msgspec.Struct, frozen=True):
 
 class InviteRequest(msgspec.Struct, frozen=True):
     """Issue a ticket for `uses` persons, who come with `role`; or for further computers, one's own (`my_computer`) or
-    those of `member` (a name), who lost theirs.
+    those of `member` (a name), who lost theirs. `introducer` is the URL of a relay outside the group at which this computer waits
+    from now on, and which its tickets name; `none` ends that.
     """
 
     my_computer: bool = False
@@ -376,6 +397,7 @@ class InviteRequest(msgspec.Struct, frozen=True):
     role: str = "member"
     uses: int = 1
     member: str = ""
+    introducer: str = ""
 
 
 class InstallReport(msgspec.Struct, frozen=True):
@@ -397,6 +419,8 @@ class InviteAnswer(msgspec.Struct, frozen=True):
     expires_s: float
     copies: int
     install: InstallReport | None = None
+    outlook: str = ""
+    """What stands in the way of newcomers from other homes, if anything."""
 
 
 # -- who belongs: roles, removals, names, tickets, and whose a service is

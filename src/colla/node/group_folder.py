@@ -22,11 +22,11 @@ from colla.core.contract.effects import Durable, Notice, StoreRecord
 from colla.core.contract.events import Request
 from colla.core.contract.time import Instant
 from colla.core.contract.views import Election
-from colla.core.members.admission import CLOCKS_DIFFER, PASSING_CODES
+from colla.core.members.admission import CLOCKS_DIFFER, NOBODY_ANSWERED, PASSING_CODES
 from colla.core.members.facts import group_id_of
 from colla.core.members.founding import found
 from colla.core.members.requests import JoinGroup
-from colla.core.members.tickets import TicketText, read_ticket
+from colla.core.members.tickets import RELAY_PREFIX, TicketText, read_ticket
 from colla.core.records.book import slot_of
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import UNDECODABLE, CollaError
@@ -118,6 +118,7 @@ def prepare_join(
     port: int = 0,
     gateway_port: int | None = None,
     lan_discovery: bool = True,
+    introducer: str = "",
 ) -> Path:
     """Make the folder of a node that will ask to be let in when it starts; returns it.
 
@@ -144,7 +145,8 @@ def prepare_join(
         lan_discovery=lan_discovery,
         router=lan_discovery,
         ticket="".join(ticket_text.split()),
-        peers=_peers(ticket),
+        introducer=introducer,
+        peers=_peers(ticket, introducer),
         contribution=contribution,
     )
     unfinished = _unfinished(home, settings.group)
@@ -181,6 +183,11 @@ def ticket_in(lines: Iterable[str]) -> str:
         raise CollaError("bad_usage", "No ticket was given.", "As in: echo colla1… | colla join")
     read_ticket(text)
     return text
+
+
+def introducer_of(ticket_text: str) -> str:
+    """The URL of the introducer that a ticket offers, or nothing. Raises `CollaError` as `read_ticket`."""
+    return read_ticket(ticket_text).introducer
 
 
 def add_founding(
@@ -240,9 +247,15 @@ class Joining:
         """Why this node is not in yet."""
         self.again = False
         """Whether that may pass, so that it goes on trying."""
+        self._unanswered_since_s: float | None = None
+
+    def unanswered_s(self) -> float:
+        """For how long it has asked in vain; 0 if something else is in its way."""
+        return 0.0 if self._unanswered_since_s is None else time.monotonic() - self._unanswered_since_s
 
     async def run(self, joined: Callable[[], bool]) -> None:
         """Until it is in, or will never be."""
+        began_s = self._unanswered_since_s = time.monotonic()
         while True:
             settings = self._settings.now
             try:
@@ -260,16 +273,20 @@ class Joining:
                 # Here and there it has expired by now, whosever clock was wrong.
                 over = error.code == CLOCKS_DIFFER and read_ticket(settings.ticket).expires_s < time.time()
                 self.again = error.code in (*PASSING_CODES, *PASSING_HERE) and not over
+                self._unanswered_since_s = began_s if error.code == NOBODY_ANSWERED else None
                 if not self.again:
                     return
+                if error.code == NOBODY_ANSWERED:
+                    continue  # That took its time, and the inviter may dial back at any moment.
             else:
                 self.problem, self.again = "", False
                 return
             await asyncio.sleep(JOIN_AGAIN_S)
 
 
-def _peers(ticket: TicketText) -> tuple[Peer, ...]:
-    return tuple(Peer(contact.node.hex(), contact.addresses) for contact in ticket.contacts)
+def _peers(ticket: TicketText, introducer: str) -> tuple[Peer, ...]:
+    through = (RELAY_PREFIX + introducer,) if introducer else ()
+    return tuple(Peer(contact.node.hex(), contact.addresses + through) for contact in ticket.contacts)
 
 
 def _unfinished(home: Path, group: str) -> Path | None:

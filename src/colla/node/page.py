@@ -72,6 +72,7 @@ ASKED: Final = frozenset(
         "POST services/{name}/owner",
         "DELETE services/{name}",
         "POST invite",
+        "POST answer-line",
         "POST page/code",
         "DELETE tickets/{id}",
         "POST contribute",

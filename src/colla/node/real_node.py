@@ -183,7 +183,7 @@ class Node:
         self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of)
         self.forwards = Forwards(resolver, tunnels, SystemRandom())
         self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer)
-        self.relaying = Relaying(core, links)
+        self.relaying = Relaying(core, links, self.settings)
         self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
         self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver)
         self.ways_door = WaysDoor(

@@ -57,6 +57,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
     router: bool = True
+    introducer: str = ""
     ticket: str = ""
     peers: tuple[Peer, ...] = ()
     contribution: Contribution = GIVES_NOTHING

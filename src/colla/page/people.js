@@ -1,5 +1,6 @@
 // People and computers: who is here, who gives what, what runs where, how they reach each other; and invitations.
 
+import { AnswerLine } from './answer.js'
 import { ask, name } from './api.js'
 import { Card, Failure, day, isHere, standing, useAction } from './parts.js'
 import { sizeText, texts } from './texts.js'
@@ -15,6 +16,7 @@ export function People({ status, members, tickets, look }) {
     <${Matrix} status=${status} people=${people} />
     <div class="row">
       <${Invite} look=${look} />
+      <${AnswerLine} look=${look} />
       ${open.length > 0 && html`<${Open} tickets=${open} look=${look} />`}
     </div>`
 }
@@ -71,6 +73,7 @@ function Invite({ look }) {
       <button class="first" disabled=${busy}>${words.make}</button>
     </form>
     <${Failure} error=${error} />
+    ${made?.outlook && html`<p class="notice">${made.outlook}</p>`}
     ${made && html`<div class="invitation" role="status">
       <svg class="code" viewBox=${`0 0 ${made.code.size} ${made.code.size}`} role="img" aria-label=${words.code}><path d=${made.code.path} /></svg>
       <div><b>${words.ready}</b><code tabindex="0">${made.line}</code>

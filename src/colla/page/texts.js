@@ -112,6 +112,13 @@ export const texts = {
       [/own services|this member's services/, 'its owner runs nothing of others there'],
     ],
   },
+  answer: {
+    title: 'Did they send a line back?',
+    label: 'Paste it here, while their colla still waits',
+    connect: 'Connect',
+    dialling: 'Calling their computer …',
+    joined: computer => `${computer} has joined.`,
+  },
   people: {
     title: (people, computers) => `${first(count(people, 'person', 'people'))}, ${count(computers, 'computer')}.`,
     alone: 'You are alone so far.',

@@ -10,6 +10,7 @@ from colla.node.api import ROUTES
 from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, Route, document
 
 WRITES_NO_RECORD = (
+    "answer-line",
     "connect",
     "contribute",
     "/entrance",

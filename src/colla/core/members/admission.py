@@ -97,9 +97,7 @@ PASSING_CODES: tuple[str, ...] = (
     "silent",
 )
 """Why nobody let the joiner in although somebody may later on."""
-NOBODY_ANSWERED_TEXT = (
-    "None of the computers named in the ticket answered; ask the inviter whether theirs is on."
-)
+NOBODY_ANSWERED_TEXT = "None of the computers named in the ticket answered."
 CLOCKS_DIFFER_TEXT = (
     "A computer of the group says that the ticket has expired; by the clock of this one it has not. "
     "Compare the clocks of both, or ask for a new ticket."

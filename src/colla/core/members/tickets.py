@@ -69,6 +69,10 @@ class TicketText(msgspec.Struct, frozen=True, array_like=True):
     own_computer: bool
     expires_s: float
     contacts: Annotated[tuple[Contact, ...], Meta(min_length=1, max_length=CONTACTS_MAX)]
+    reachable: bool = False
+    """Whether anybody got through to one of the contacts unasked, when the ticket was made."""
+    introducer: Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)] = ""
+    """The URL of a relay outside the group at which the author waits; used only if the joiner agrees."""
 
     def claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
         """What the joiner signs. The member's key and name are not used with a ticket for one's own computer.

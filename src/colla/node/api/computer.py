@@ -14,11 +14,9 @@ from colla.client import types
 from colla.core.presence.messages import Reconnect
 from colla.environments.protocol import THREATS
 from colla.model.text import clean
+from colla.node.api.meeting import RELAY_COMMAND, introducer_lines, members_relays, no_way, reachable_line
 from colla.node.api.routes import Call, NodeParts, Routes
 from colla.node.findings import findings
-from colla.node.links.addresses import is_public, with_port
-
-RELAY_COMMAND = "`colla contribute --relay http://ITS-ADDRESS:3340`"
 
 routes = Routes()
 
@@ -56,6 +54,7 @@ async def node_report(call: Call[None]) -> types.NodeReport:
         resident_bytes=psutil.Process().memory_info().rss,
         uptime_s=time.time() - node.started_s,
         has=_has(node),
+        no_way=no_way(node),
     )
 
 
@@ -70,6 +69,7 @@ def _has(node: NodeParts) -> types.ComputerHas:
 @routes.get("doctor")
 async def _doctor(call: Call[None]) -> tuple[types.DoctorLine, ...]:
     """What the node sees of its own health and connections."""
+    await call.node.router.asked()
     return tuple(_doctor_lines(call.node))
 
 
@@ -213,7 +213,7 @@ def _connections(node: NodeParts) -> list[types.DoctorLine]:
         lines.append(types.DoctorLine("warning", "group", text, hint))
     relayed = [info.name for info in present if (path := links.path(info.id)) is not None and not path.direct]
     if relayed:
-        text = f"Reached through a member's relay, not directly: {', '.join(sorted(relayed))}."
+        text = f"Reached through a relay, not directly: {', '.join(sorted(relayed))}."
         lines.append(types.DoctorLine("ok", "links", text))
     unreached = dict.fromkeys(links.unreached())
     apart = sorted(info.name for info in present if info.id in unreached)
@@ -226,43 +226,8 @@ def _connections(node: NodeParts) -> list[types.DoctorLine]:
 
 
 def _reachability(node: NodeParts) -> list[types.DoctorLine]:
-    """Whether others can get through to this computer, or else to any that is here."""
-    core, port = node.core, node.links.port
-    seen = [one for one in node.links.my_addresses() if is_public(one.rpartition(":")[0].strip("[]"))]
-    reachable = [
-        info.name
-        for info in core.membership.nodes()
-        if info.id != core.identity.node
-        and core.presence.is_present(info.id)
-        and (entry := core.presence.entry(info.id)) is not None
-        and entry.announcement.reachable
-    ]
-    lines = []
-    if node.links.reachable():
-        told = core.contribution.address
-        at = (
-            f"at {told}, as its owner says"
-            if told
-            else f"at {', '.join(seen)}"
-            if seen
-            else "from the Internet"
-        )
-        here = with_port(told, port) if told else next(iter(seen), "")
-        command = RELAY_COMMAND.replace("ITS-ADDRESS", here.rpartition(":")[0] or "ITS-ADDRESS")
-        hint = "" if _relays(node) else f"Homes whose routers keep them apart could meet here: {command}."
-        lines.append(types.DoctorLine("ok", "reachable", f"Others reach this computer {at}.", hint))
-    elif reachable:
-        outside = f", which others see at {', '.join(seen)}" if seen else ""
-        text = f"This computer is behind a router{outside}; others get in at: {', '.join(sorted(reachable))}."
-        lines.append(types.DoctorLine("ok", "reachable", text))
-    else:
-        text = "No computer of the group that is here is known to be reachable from other homes."
-        hint = (
-            "Two homes behind routers need one reachable computer in the group to meet. Forward UDP port"
-            f" {port} of your router to this computer and say where: `colla contribute --address NAME:{port}`."
-            " Or let a computer with a public address join."
-        )
-        lines.append(types.DoctorLine("warning", "reachable", text, hint))
+    """How others get through to this computer."""
+    lines = [reachable_line(node), *introducer_lines(node)]
     for url in node.relaying.refused:
         text = f"The relay {url} is not used: it has no address of the Internet, or one of this computer's networks."
         lines.append(
@@ -276,15 +241,6 @@ def _reachability(node: NodeParts) -> list[types.DoctorLine]:
 
 
 def _relay_hint(node: NodeParts) -> str:
-    if _relays(node):
+    if members_relays(node):
         return "They do not get through to the relays of the group either, or only just began to use them."
     return f"A computer of the group with a public address can carry the packets: there, {RELAY_COMMAND}."
-
-
-def _relays(node: NodeParts) -> list[str]:
-    """The relays that members contribute who are here."""
-    presence = node.core.presence
-    entries = [entry for one in presence.present() if (entry := presence.entry(one)) is not None]
-    return [
-        entry.announcement.contribution.relay for entry in entries if entry.announcement.contribution.relay
-    ]

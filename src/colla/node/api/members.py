@@ -31,6 +31,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.node.api.audit import renewals
 from colla.node.api.computer import node_report
+from colla.node.api.meeting import before_inviting, outlook, with_ways
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
 from colla.node.api.services import service_reports
 from colla.node.findings import findings
@@ -147,19 +148,34 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
 
 
 @routes.post(
-    "invite", "not_allowed", "not_found", "bad_role", "bad_uses", "bad_expiry", "no_address", *WRITE_ERRORS
+    "invite",
+    "not_allowed",
+    "not_found",
+    "bad_role",
+    "bad_uses",
+    "bad_expiry",
+    "no_address",
+    "bad_introducer",
+    *WRITE_ERRORS,
 )
 async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
     """Issue a ticket for persons, or for further computers of a member."""
     body = call.body
     member = call.member(body.member) if body.member else MemberId(b"")
+    await before_inviting(call.node, body.introducer)
     issued: TicketIssued = await call.ask(
         InvitePerson(body.my_computer, body.expiry_s, body.role, body.uses, member)
     )
+    issued = msgspec.structs.replace(issued, text=with_ways(call.node, issued.text))
     ticket = read_ticket(issued.text)
     install = await call.node.bundle_door.offer(issued.text)
     return types.InviteAnswer(
-        issued.text, ticket.group_name, ticket.expires_s, issued.copies, install=install
+        issued.text,
+        ticket.group_name,
+        ticket.expires_s,
+        issued.copies,
+        install=install,
+        outlook=outlook(call.node),
     )
 
 

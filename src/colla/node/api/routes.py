@@ -46,6 +46,7 @@ from colla.node.findings import Damages
 from colla.node.group_folder import Joining
 from colla.node.links import Links
 from colla.node.links.relays import Relaying
+from colla.node.links.router_port import RouterPort
 from colla.node.logs import Notices
 from colla.node.object_store import ObjectStore
 from colla.node.replica_questions import ReplicaQuestions
@@ -111,6 +112,7 @@ class NodeParts(Protocol):
     gateway: GatewayDoors
     relaying: Relaying
     bundle_door: BundleDoor
+    router: RouterPort
     replicas: Replicas
     questions: ReplicaQuestions
     programs: AttachedPrograms

@@ -2,7 +2,8 @@
 
 `contribute.relay` is the URL under which others reach this computer's relay, such as `http://203.0.113.7:3340`; the
 relay listens on that port of every interface, for members only. Those that present members offer are used, but
-none inside this computer's own networks unless its own member offers it.
+none inside this computer's own networks unless its own member offers it. The introducer that the owner chose, if any, is
+used like another member's relay.
 
 A relay speaks iroh's relay protocol (versions 1 and 2, frame types as in `iroh-relay/src/protos/common.rs`) over a
 WebSocket: a challenge signed with the node's key, a callback that admits by key, then datagrams passed on to
@@ -29,7 +30,10 @@ from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short
 from colla.model.keys import SIGNATURE_BYTES, verify
+from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import relay_outside
+from colla.node.links.router_port import RouterPort
+from colla.node.settings import KeptSettings
 
 logger = logging.getLogger("colla.relay")
 
@@ -300,7 +304,9 @@ class RelayUser(Protocol):
 class Relaying:
     """Keeps this node's relay and its use of others' relays as the contributions say."""
 
-    def __init__(self, core: Callable[[], Core], links: RelayUser) -> None:
+    def __init__(self, core: Callable[[], Core], links: RelayUser, settings: KeptSettings) -> None:
+        self._settings = settings
+        self._at_router: RouterPort | None = None
         self._core = core
         self._links = links
         self._relay: Relay | None = None
@@ -314,6 +320,12 @@ class Relaying:
         """The offered relays that are not used for that reason."""
         self.problem = ""
         """Why the relay that the owner contributes does not run."""
+
+    @property
+    def at_introducer(self) -> str:
+        """The address of who is reached through the introducer; empty while none is used."""
+        url = self._judged.get(self._settings.now.introducer)
+        return RELAY_PREFIX + url if url else ""
 
     async def start(self, url: str) -> None:
         """Run this node's relay if `url` names one, and begin to look for others'.
@@ -344,8 +356,18 @@ class Relaying:
         if self._looking is not None:
             self._looking.cancel()
             await asyncio.gather(self._looking, return_exceptions=True)
+        await self._open_at_router(0)
         if self._relay is not None:
             await self._relay.close()
+
+    async def _open_at_router(self, port: int) -> None:
+        """Have this TCP port open (0: none), and no other."""
+        if self._at_router is not None and self._at_router.port != port:
+            await self._at_router.close()
+            self._at_router = None
+        if self._at_router is None and port and self._settings.now.router:
+            self._at_router = RouterPort(port, "TCP", self._core().identity.secret.seed)
+            self._at_router.start()
 
     async def _run(self, port: int) -> Relay:
         relay = Relay(self._admits)
@@ -371,6 +393,7 @@ class Relaying:
     async def _look(self) -> None:
         while True:
             await self._try_again()
+            await self._open_at_router(self._relay.port if self._relay is not None else 0)
             wanted = await self._wanted()
             for url in [url for url in self._used if url not in wanted]:
                 del self._used[url]
@@ -379,9 +402,7 @@ class Relaying:
                 # One that does not answer yet is kept as well: the links go on trying until it is dropped.
                 self._used[url] = None
                 online = await self._links.use_relay(url)
-                logger.info(
-                    "the relay %s of a member %s", url, "is used" if online else "does not answer yet"
-                )
+                logger.info("the relay %s %s", url, "is used" if online else "does not answer yet")
             if self._relay is not None:
                 await self._relay.recheck()
             await asyncio.sleep(LOOK_S)
@@ -400,7 +421,7 @@ class Relaying:
         return list(dict.fromkeys(filter(None, asked.values())))[:RELAYS_MAX]
 
     def _offered(self) -> dict[str, bool]:
-        """The relays of present computers, sorted, and whether this node's own member offers each."""
+        """The introducer, then the relays of present computers, sorted, and whether this node's own member offers each."""
         core = self._core()
         me, owner_of = core.identity.node, core.membership.owner_of
         urls: dict[str, bool] = {}
@@ -410,7 +431,8 @@ class Relaying:
             # Where this computer's own relay does not run, another program may listen.
             if url and not (node == me and self.problem):
                 urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
-        return dict(sorted(urls.items()))
+        introducer = self._settings.now.introducer
+        return ({introducer: False} if introducer else {}) | dict(sorted(urls.items()))
 
 
 def relay_port(url: str) -> int:

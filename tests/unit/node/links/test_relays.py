@@ -233,7 +233,8 @@ class Links:
 async def made(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Relaying, Group, Links]]:
     monkeypatch.setattr(relaying, "LOOK_S", 0.01)
     group, links = Group(), Links()
-    made = Relaying(lambda: group, links)  # type: ignore[arg-type,return-value]
+    settings = SimpleNamespace(now=SimpleNamespace(router=False, introducer=""))
+    made = Relaying(lambda: group, links, settings)  # type: ignore[arg-type,return-value]
     yield made, group, links
     await made.close()
 
