@@ -4,7 +4,7 @@
 - `slow` tests run with `--run-long` only.
 - `partition` tests cut real processes from each other in network namespaces. They are skipped, with the reason,
   where namespaces do not work. With `COLLA_REQUIRE_PARTITION=1` (as `.ci/run` sets it where they do work) the run
-  fails if one of them was skipped that is not `slow`, or if none ran.
+  fails if one of them was skipped, or if none ran.
 - `nat` tests are partition tests that need a router as well. Where namespaces work but routers do not (no iptables),
   they are skipped without turning the run red.
 - `cluster` tests and documents start real nodes, which share the machine's ports and processors: under pytest-xdist
@@ -164,7 +164,7 @@ class PartitionWatch:
         self.skipped: list[str] = []
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if "partition" not in report.keywords or (report.skipped and "slow" in report.keywords):
+        if "partition" not in report.keywords:
             return
         if report.when == "call" and not report.skipped:
             self.ran += 1

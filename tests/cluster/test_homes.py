@@ -24,7 +24,7 @@ from colla.client import types
 from colla.model.errors import CollaError
 from colla.node.settings import KeptSettings
 
-pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nat]
+pytestmark = [pytest.mark.cluster, pytest.mark.nat]
 
 GIVES = everything(())
 SHY = "NAT-PMP shy"
@@ -37,6 +37,11 @@ async def main():
     await asyncio.Event().wait()
 asyncio.run(main())
 """
+
+
+def always(*row: str) -> object:
+    """Only what is not slow is a `partition` test: those are never left out."""
+    return pytest.param(*row, marks=pytest.mark.partition)
 
 
 def slow(*row: str) -> object:
@@ -120,7 +125,9 @@ async def doctor(computer: Computer, subject: str, text: str) -> None:
     await eventually(says, f"the doctor of {computer.name} says {text!r}")
 
 
-@pytest.mark.parametrize(("inviter", "joiner"), [("UPnP", "symmetric"), slow("PCP", ""), slow("NAT-PMP", "")])
+@pytest.mark.parametrize(
+    ("inviter", "joiner"), [always("UPnP", "symmetric"), slow("PCP", ""), slow("NAT-PMP", "")]
+)
 async def test_the_inviters_router_opens_a_port(town: Town, inviter: str, joiner: str) -> None:
     a = await town.founder(inviter)
     await doctor(a, "reachable", f"({inviter}): others reach it at {INTERNET}.1:")
@@ -146,7 +153,7 @@ async def test_the_inviters_firewall_lets_ipv6_through(town: Town) -> None:
 @pytest.mark.parametrize(
     ("inviter", "joiner", "why"),
     [
-        (SHY, "UPnP shy", "router opens no port"),
+        always(SHY, "UPnP shy", "router opens no port"),
         slow("symmetric", "PCP", "only addresses inside the inviter's home"),
         slow("ipv6", "ipv6", "router opens no port"),
     ],
@@ -216,6 +223,7 @@ async def test_two_symmetric_homes_meet_through_an_introducer_if_both_choose_it(
     assert "a line to send back" in (await invite(a, "none")).outlook
 
 
+@pytest.mark.partition
 async def test_a_node_as_tests_start_them_says_nothing_to_the_router_nor_does_iroh(town: Town) -> None:
     a = await town.founder("PCP NAT-PMP UPnP", os.environ["COLLA_ROUTER"])
     await doctor(a, "reachable", "told not to ask")
