@@ -38,7 +38,7 @@ async def doctor(here: Here) -> None:
             ("", "WHAT", "FOUND", "DO"),
             [(line.verdict, line.subject, line.text, line.hint or "–") for line in lines],
         )
-    problems = [line.subject for line in lines if line.verdict == PROBLEM]
+    problems = dict.fromkeys(line.subject for line in lines if line.verdict == PROBLEM)
     if problems:
         raise CollaError("problems", f"Something is wrong with: {', '.join(problems)}.")
 
