@@ -13,7 +13,7 @@ SETTINGS = {
     "node_name": "This computer's name in the group. Records carry it: changing it here does not rename a member's computer.",
     "member_name": "The member's name in the group, used when the node founds or joins.",
     "port": "UDP port for links to other nodes. 0 takes a free one at the first start and keeps it here.",
-    "gateway_port": "TCP port of this computer's gateway, on 127.0.0.1 only.",
+    "gateway_port": "TCP port of this computer's gateway, on loopback only.",
     "gateway_port_fixed": "Whether the node refuses to start when that port is taken; otherwise it takes another one and tells its owner.",
     "router": "Ask the home's router to open this node's ports (PCP, NAT-PMP, UPnP). `COLLA_ROUTER=off` in the environment overrules it.",
     "introducer": "The URL of a relay outside the group through which this node can be reached; set by `--introducer` of `invite` and `join`.",

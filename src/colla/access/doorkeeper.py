@@ -97,10 +97,15 @@ class Doorkeeper:
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
         """Whether a process of the member sent this, or a browser with a session for this `host`."""
         user = self._user(request)
-        if user is not None and user == os.geteuid():
+        if self.runs_as_member(request):
             return True
         shown = request.cookies.get(SESSION_COOKIE, "")
         return bool(shown) and hmac.compare_digest(shown.encode(), self._session(host, user).encode())
+
+    def runs_as_member(self, request: web.BaseRequest) -> bool:
+        """Whether a process of the member sent this: it needs no session."""
+        user = self._user(request)
+        return user is not None and user == os.geteuid()
 
     def code(self) -> str:
         """A code that lets in one browser, once."""

@@ -37,7 +37,7 @@ from colla.access.interface import (
     TunnelError,
     Tunnels,
     is_loopback,
-    listen,
+    listen_as_localhost,
     listen_preferring,
     preferred_port,
 )
@@ -66,7 +66,7 @@ class Forward:
         self.host_name, self.address, self.port = host_name, address, port
         self._forwards = forwards
         self._connections = Connections(self._serve, CONNECTIONS_MAX, f"a connection to {host_name}")
-        self._listening: asyncio.Server | None = None
+        self._listening: list[asyncio.Server] = []
 
     @property
     def connections(self) -> int:
@@ -75,14 +75,14 @@ class Forward:
 
     async def listen(self, listener: socket) -> None:
         """Begin to accept connections."""
-        self._listening = await asyncio.start_server(
-            self._connections.accept, sock=listener, limit=BUFFER_BYTES // 2
+        self._listening.append(
+            await asyncio.start_server(self._connections.accept, sock=listener, limit=BUFFER_BYTES // 2)
         )
 
     async def close(self) -> None:
         """Stop listening and end all connections."""
-        if self._listening is not None:
-            self._listening.close()
+        for listening in self._listening:
+            listening.close()
         self._forwards.forget(self)
         await self._connections.close()
 
@@ -180,11 +180,12 @@ class Forwards:
             )
         what = f"the forward to {host_name}"
         if port is None:
-            listener = listen_preferring(address, preferred_port(located.service), what)
+            listeners = listen_preferring(address, preferred_port(located.service), what)
         else:
-            listener = listen(address, port, what)
-        forward = Forward(self, host_name, address, listener.getsockname()[1])
-        await forward.listen(listener)
+            listeners = listen_as_localhost(address, port, what)
+        forward = Forward(self, host_name, address, listeners[0].getsockname()[1])
+        for listener in listeners:
+            await forward.listen(listener)
         self._open.append(forward)
         return forward
 

@@ -62,6 +62,7 @@ from colla.access.interface import (
     Tunnels,
     is_loopback,
     listen,
+    listen_as_localhost,
 )
 from colla.model.errors import CollaError
 from colla.model.ids import short
@@ -767,20 +768,21 @@ class Gateway:
                 "Contribute a gateway instead, which serves public services only, or listen on 127.0.0.1.",
             )
         option = "--gateway" if door.public_only else "--gateway-port (`gateway_port` in settings.toml)"
-        listener = listen(door.address, door.port, "the gateway", option)
-        return await self._open(door, listener)
+        where = (door.address, door.port, "the gateway", option)
+        return await self._open(door, [listen(*where)] if door.public_only else listen_as_localhost(*where))
 
     async def close(self) -> None:
         """Stop listening, give what is under way a moment, close everything."""
         doors, self._doors = self._doors, []
         for listening, _ in doors:
             listening.close()
-        for _, clients in doors:
+        of_doors = dict.fromkeys(clients for _, clients in doors)
+        for clients in of_doors:
             clients.pre_shutdown()
-        await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for _, clients in doors))
+        await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for clients in of_doors))
         await self._courier.close()
 
-    async def _open(self, door: Door, listener: socket.socket) -> int:
+    async def _open(self, door: Door, listeners: Sequence[socket.socket]) -> int:
         clients = _Clients(
             door,
             functools.partial(self._handle, door),
@@ -792,9 +794,10 @@ class Gateway:
             max_field_size=16 * 1024,
         )
 
-        listening = await asyncio.get_running_loop().create_server(clients.next, sock=listener)
-        self._doors.append((listening, clients))
-        port: int = listening.sockets[0].getsockname()[1]
+        for listener in listeners:
+            listening = await asyncio.get_running_loop().create_server(clients.next, sock=listener)
+            self._doors.append((listening, clients))
+        port: int = listeners[0].getsockname()[1]
         return port
 
     def _log_undelivered(self, what: str) -> None:
@@ -896,12 +899,14 @@ class Gateway:
         if stranger is MADE_ELSEWHERE:
             raise Refused(stranger)
         query = request.rel_url.query
-        if stranger is not None and not self.keeper.redeem(query.get("code", "")):
+        if not self.keeper.redeem(query.get("code", "")) and stranger is not None:
             return response(request, NOT_LET_IN)
         name = query.get("to", "")
         there = "/"
         if name and all(_LABEL.fullmatch(label) for label in name.split(".")):
-            there = f"{self._address(request, name + '.localhost')}{ENTER_PATH}?code={self.keeper.code()}"
+            # The service's scripts can see that address: no code where none is needed.
+            way = "/" if self.keeper.runs_as_member(request) else f"{ENTER_PATH}?code={self.keeper.code()}"
+            there = self._address(request, name + ".localhost") + way
         answer = web.Response(status=303, headers={**PAGE_HEADERS, "Location": there})
         self.keeper.let_in(request, _host_name(host), answer)
         return answer

@@ -178,6 +178,7 @@ LOOPBACK = "127.0.0.1"
 SERVICE_PORTS = range(20_000, 30_000)
 """Below the ephemeral ports of all usual systems, so that outgoing connections do not take ours."""
 BACKLOG = 512
+PORT_TRIES_MAX = 8
 
 
 def preferred_port(service: ServiceId) -> int:
@@ -221,14 +222,35 @@ def listen(address: str, port: int, what: str, option: str = "--port") -> socket
     return listener
 
 
-def listen_preferring(address: str, port: int, what: str) -> socket.socket:
-    """A listening socket at `port`, or at any free port when that one is taken."""
+def listen_as_localhost(address: str, port: int, what: str, option: str = "--port") -> list[socket.socket]:
+    """As `listen`; beside `LOOPBACK` also on ::1, where there is IPv6.
+
+    Browsers try that first for `localhost`: another user who listened there would get the requests, and have scripts run as our pages.
+    """
+    tries_left = 1 if port else PORT_TRIES_MAX
+    while True:
+        first = listen(address, port, what, option)
+        if address != LOOPBACK:
+            return [first]
+        try:
+            return [first, listen("::1", first.getsockname()[1], what, option)]
+        except CollaError as error:
+            if error.code == "address_unknown":
+                return [first]
+            first.close()
+            tries_left -= 1
+            if not tries_left:
+                raise
+
+
+def listen_preferring(address: str, port: int, what: str) -> list[socket.socket]:
+    """As `listen_as_localhost` at `port`, or at any free port when that one is taken."""
     try:
-        return listen(address, port, what)
+        return listen_as_localhost(address, port, what)
     except CollaError as error:
         if error.code != "port_in_use":
             raise
-    return listen(address, 0, what)
+    return listen_as_localhost(address, 0, what)
 
 
 def _explained(error: Exception, address: str, port: int, what: str, option: str) -> CollaError:

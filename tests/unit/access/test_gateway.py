@@ -132,6 +132,14 @@ async def test_what_another_site_makes_a_browser_send_reaches_public_services_on
             assert values(await answer.json(), "x-colla-member") == [], headers
 
 
+async def test_a_browser_of_the_member_leaves_no_code_for_others(access):
+    """Any page can lead it here, and a service's script sees the address to which it is led on."""
+    code = access.gateway.keeper.code()
+    async with access.ask(f"{ENTER_PATH}?code={code}&to=blog", host="localhost") as answer:
+        assert answer.headers["Location"] == f"http://blog.localhost:{access.port}/"
+    assert not access.gateway.keeper.redeem(code)
+
+
 async def test_another_user_of_the_computer_gets_in_by_a_code_only(access, group, monkeypatch):
     """The one who asks stays the same here: it is the node that runs as somebody else."""
     monkeypatch.setattr("colla.access.doorkeeper.os.geteuid", lambda: 4711)

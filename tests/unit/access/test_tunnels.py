@@ -280,7 +280,9 @@ def test_ports_in_use_and_ports_preferred():
     with pytest.raises(CollaError) as caught:
         listen("127.0.0.1", port, "the gateway")
     assert caught.value.code == "port_in_use" and "the gateway" in caught.value.message
-    other = listen_preferring("127.0.0.1", port, "a test")
+    other, *beside = listen_preferring("127.0.0.1", port, "a test")
+    for one in beside:
+        one.close()
     assert other.getsockname()[1] != port
     for address, number, code in [("127.0.0.1", 70000, "port_invalid"), ("192.0.2.1", 0, "address_unknown")]:
         with pytest.raises(CollaError) as caught:

@@ -8,6 +8,7 @@ import socket
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,6 +16,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from colla.access.forwards import Forwards
 from colla.access.interface import Asks, ByteStream, ForService, ListedService, Located, TunnelError
 from colla.access.tunnels import SocketStream
 from colla.core.contract.effects import Notice
@@ -102,6 +104,28 @@ async def test_a_taken_port_is_an_error_when_it_was_chosen_and_else_said_aloud()
             ]
         finally:
             await doors.close()
+
+
+async def test_nobody_else_answers_for_localhost_at_the_address_that_browsers_try_first() -> None:
+    try:
+        taken = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this computer has no IPv6 on loopback")
+    told: list[Notice] = []
+    doors, forwards = GatewayDoors(Nobody(), Nobody(), told.append), Forwards(Nobody(), Nobody(), Random(1))
+    try:
+        await doors.open_own(taken.getsockname()[1], fixed=False)
+        assert [one.kind for one in told] == ["gateway_moved"]
+        port = int(doors.address.rpartition(":")[2])
+        for held in (port, (await forwards.open("diary", 0)).port):
+            with pytest.raises(OSError, match="in use"):
+                socket.create_server(("::1", held), family=socket.AF_INET6).close()
+        async with aiohttp.request("GET", f"http://[::1]:{port}/") as answer:
+            assert answer.status == 200, "the member is known there, too"
+    finally:
+        taken.close()
+        await doors.close()
+        await forwards.close()
 
 
 @pytest.mark.parametrize("text", ["80", ":80", "0.0.0.0:", "0.0.0.0:0", "0.0.0.0:70000", "0.0.0.0:http"])
