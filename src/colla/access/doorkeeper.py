@@ -1,7 +1,7 @@
 """Who stands at a port of loopback: the member's own processes, browsers that the member let in, or others of this computer.
 
 Everybody who has an account on a computer can connect to its loopback address, and so can every web page that somebody looks at.
-Linux tells whose process holds the other end of a connection (`/proc/net/tcp`, proc(5)); a browser that runs as somebody else, or
+Linux tells whose process holds the other end of a connection (sock_diag(7), else `/proc/net/tcp`); a browser that runs as somebody else, or
 on a system that does not tell, keeps a session cookie instead. Invariants:
 
 - A session is had for a code only, which counts once and for `CODE_S`; only the member's own node gives codes out.
@@ -31,6 +31,11 @@ CODE_S = 300.0
 CODES_MAX = 64
 CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 _LISTENING = b"0A"
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
+_QUESTION = struct.Struct("=IHH8x BB2xi 4s16s16s4xq")
+"""nlmsghdr and inet_diag_req_v2: length, kind, flags; family, protocol, states; ports, addresses, cookie."""
+_ANSWER = struct.Struct("=4xH10x 4x 4s44x 12xII")
+"""Of nlmsghdr and inet_diag_msg: kind; ports; user, inode."""
 
 
 def system_tells() -> bool:
@@ -40,6 +45,35 @@ def system_tells() -> bool:
 
 def user_of(end: tuple[str, int], other: tuple[str, int]) -> int | None:
     """The user whose process on this computer holds this end of a TCP connection; None where that cannot be told."""
+    try:
+        return _user_by_kernel(end, other)
+    except (OSError, AttributeError, struct.error):  # Not every kernel answers, and only Linux can be asked.
+        return _user_by_table(end, other)
+
+
+def _user_by_kernel(end: tuple[str, int], other: tuple[str, int]) -> int | None:
+    """Asks for this one connection. The table has all: reading it for each newcomer stalls a door just when it is crowded."""
+    here, there = _packed(end[0]), _packed(other[0])
+    family, ports = (
+        socket.AF_INET if len(here) == 4 else socket.AF_INET6,
+        struct.pack("!HH", end[1], other[1]),
+    )
+    head = (_QUESTION.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(_QUESTION.pack(*head, family, socket.IPPROTO_TCP, -1, ports, here, there, -1))
+        kind, found, user, inode = _ANSWER.unpack_from(kernel.recv(1024, socket.MSG_DONTWAIT))
+    if kind != SOCK_DIAG_BY_FAMILY:
+        raise OSError("the kernel does not tell")
+    # For a connection that is gone it may name who listens on its port; what is closed has no inode.
+    return user if found == ports and inode else None
+
+
+def _packed(name: str) -> bytes:
+    address = ip_address(name.partition("%")[0])
+    return ((address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address).packed
+
+
+def _user_by_table(end: tuple[str, int], other: tuple[str, int]) -> int | None:
     for table, found in zip(CONNECTION_TABLES, _written(end, other), strict=True):
         for row in _rows(table, found):
             # sl, local, remote, connection, queues, timer, retransmissions, user, timeout, inode
@@ -74,10 +108,7 @@ def _written(end: tuple[str, int], other: tuple[str, int]) -> tuple[bytes, bytes
     for family in (4, 6):
         ends = []
         for name, port in (end, other):
-            address = ip_address(name.partition("%")[0])
-            if isinstance(address, IPv6Address):
-                address = address.ipv4_mapped or address
-            packed = address.packed
+            packed = _packed(name)
             if family == 6 and len(packed) == 4:
                 packed = bytes(10) + b"\xff\xff" + packed
             words = struct.unpack(f"={len(packed) // 4}I", packed)
