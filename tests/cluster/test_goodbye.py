@@ -91,7 +91,7 @@ def test_a_thread_that_never_returns_keeps_no_process(tmp_path: Path) -> None:
     program = f"""
 import pathlib, threading
 from colla.node import last_seconds
-last_seconds.PROCESS_BY_S = 0.1
+last_seconds.FILES_BY_S, last_seconds.PROCESS_BY_S = 0.0, 2.0
 threading.Thread(target=threading.Event().wait).start()
 last_seconds.end_process_soon(pathlib.Path({str(tmp_path)!r}))
 """

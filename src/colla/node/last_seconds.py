@@ -60,16 +60,18 @@ class LastSeconds:
 def end_process_soon(folder: Path) -> None:
     """End this process after `PROCESS_BY_S`, if it is still there."""
 
-    def end() -> None:
+    def last_words() -> None:
         log.warning("%ssomething hangs, the disk perhaps; the node ends without it", STOPPING)
         with suppress(OSError):
             (folder / PID_NAME).unlink()
-        # It was asked to stop, and does: whoever starts failed nodes again must not.
-        os._exit(0)
 
-    timer = threading.Timer(PROCESS_BY_S, end)
-    timer.daemon = True
-    timer.start()
+    # Two threads, since last words need the disk. It was asked to stop, and does: whoever starts failed nodes again must not.
+    for timer in (
+        threading.Timer(FILES_BY_S + STEP_S_MIN, last_words),
+        threading.Timer(PROCESS_BY_S, os._exit, [0]),
+    ):
+        timer.daemon = True
+        timer.start()
 
 
 def kill_node(folder: Path, pid: int, *, keep_replicas: bool) -> None:
