@@ -260,7 +260,7 @@ def make_member() -> Feed:
             key = Key(data[2:8].decode("latin-1"), key.subject)
         if data[0] & 4:
             key = Key(key.kind, data[-16:])
-        topic = (data[0] & 1) + (data[0] >> 2 & 6)
+        topic = (data[0] & 1) + (data[0] >> 2 & 14)
         topics = victim.me.core.book.topics
         victim.write(topics[topic % len(topics)], key, data[2:])
 
@@ -275,7 +275,7 @@ def seeds_of_members() -> Iterator[bytes]:
     book = group[0].core.book
     for number, topic in enumerate(book.topics):
         for place, record in enumerate(book.all_records(topic)):
-            yield bytes([(number & 1) + ((number & 6) << 2), place]) + record.body
+            yield bytes([(number & 1) + ((number & 14) << 2), place]) + record.body
 
 
 TARGETS = {

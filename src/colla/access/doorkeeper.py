@@ -27,6 +27,8 @@ from weakref import WeakKeyDictionary
 from aiohttp import web
 
 SESSION_COOKIE = "colla-session"
+PASS_COOKIE = "colla-pass-"
+"""How the names of the cookies begin that hold a pass."""
 CODE_S = 300.0
 CODES_MAX = 64
 CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))

@@ -1,7 +1,7 @@
 """The gateway: HTTP at one address, carried to whichever replica of a service is alive.
 
 Owns its listeners and the connections of clients. A gateway has doors: a member's own (`SERVICE.localhost:PORT`), and contributed
-ones, which serve public services only. In the order of a request: what its Host means, what the gateway says by itself, the way to
+ones, which serve public services only (`house` adds passes). In the order of a request: what its Host means, what the gateway says by itself, the way to
 the replica, and the way back. Invariants:
 
 - What a request means is decided by its Host alone. What is not clearly a name of ours is refused, so that a foreign web page whose
@@ -47,7 +47,7 @@ from colla.access.courier import (
     Upload,
     UploadFailed,
 )
-from colla.access.doorkeeper import SESSION_COOKIE, Doorkeeper
+from colla.access.doorkeeper import PASS_COOKIE, SESSION_COOKIE, Doorkeeper
 from colla.access.http1 import HOP_BY_HOP, Headers, listed
 from colla.access.interface import (
     GATEWAY_PORT,
@@ -175,7 +175,7 @@ class Notice(msgspec.Struct, frozen=True):
 
 def public_front_page() -> str:
     """What a contributed gateway shows to strangers: nothing about the group."""
-    return _page(
+    return framed(
         "Gateway",
         "<h1>A gateway of a group</h1><p>This computer passes on public services. Ask for one by its name.</p>",
     )
@@ -189,7 +189,7 @@ def notice_page(notice: Notice, reload: bool = False) -> str:
     if notice.details:
         lines = "".join(f"<p><code>{escape(_visible(line))}</code></p>" for line in notice.details)
         body += f"<details><summary>What was tried</summary>{lines}</details>"
-    return _page(notice.title, body, notice.retry_after_s if reload else None)
+    return framed(notice.title, body, notice.retry_after_s if reload else None)
 
 
 def notice_text(notice: Notice) -> str:
@@ -210,7 +210,8 @@ def _visible(text: str) -> str:
     )
 
 
-def _page(title: str, body: str, reload_s: int | None = None) -> str:
+def framed(title: str, body: str, reload_s: int | None = None) -> str:
+    """A whole page of ours around `body`, which is HTML."""
     reload = f'<meta http-equiv="refresh" content="{reload_s}">' if reload_s else ""
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
@@ -379,20 +380,24 @@ async def parcel_of(
     *,
     asks: Asks,
     proxied: bool,
+    authorization: bool = True,
 ) -> Parcel:
     """The request as replicas shall get it; reads its body when that is small.
 
     `name` locates the service again, `proxied` says that the sender is a proxy whose forwarding headers count.
+    Without `authorization` that header was for the gateway, and stays here.
     Raises `Refused`, or `UploadFailed` when the client breaks off.
     """
     upgrade = wants_websocket(request)
     headers = _passed_on(request, host)
+    if not authorization:
+        headers = [one for one in headers if one[0].lower() != "authorization"]
     headers += _forwarding(request, host, proxied)
     if upgrade:
         headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
     body, upload = b"", None
     if request.body_exists:
-        body, upload, framing = await _body_of(request)
+        body, upload, framing = await body_of(request)
         headers.append(framing)
     elif "Content-Length" in request.headers:
         headers.append(("Content-Length", "0"))
@@ -452,7 +457,8 @@ def made_by_another_site(
 
 def without_session(cookies: str) -> str:
     """The value of a Cookie header as a program may see it."""
-    return "; ".join(one for one in cookies.split("; ") if not one.startswith(SESSION_COOKIE + "="))
+    each = (one.strip() for one in cookies.split(";"))
+    return "; ".join(one for one in each if not one.startswith((SESSION_COOKIE + "=", PASS_COOKIE)))
 
 
 def _passed_on(request: web.BaseRequest, host: str) -> Headers:
@@ -467,7 +473,7 @@ def _passed_on(request: web.BaseRequest, host: str) -> Headers:
             continue
         if lowered.startswith(("x-colla-", "x-forwarded-")):
             continue
-        if lowered == "cookie" and SESSION_COOKIE in value:
+        if lowered == "cookie" and (SESSION_COOKIE in value or PASS_COOKIE in value):
             value = without_session(value)
             if not value:
                 continue
@@ -490,7 +496,7 @@ def _printable(value: str) -> str:
     return "".join(character for character in value if character.isprintable())
 
 
-async def _body_of(request: web.BaseRequest) -> tuple[bytes, Upload | None, tuple[str, str]]:
+async def body_of(request: web.BaseRequest) -> tuple[bytes, Upload | None, tuple[str, str]]:
     """The body if it is small, else what streams it, and the header that frames it."""
     await _continue(request)
     declared = request.headers.get("Content-Length")
@@ -754,7 +760,8 @@ class Gateway:
         self._page = page
         self._resolver = resolver
         self._courier = Courier(resolver, tunnels, HealthMemory(rng), patience)
-        self._doors: list[tuple[asyncio.Server, _Clients]] = []
+        self._listeners: list[asyncio.Server] = []
+        self._clients: dict[Door, _Clients] = {}
         self._unknown: OrderedDict[str, float] = OrderedDict()
         self._questions = 0
         self._logged: dict[str, tuple[float, int]] = {}
@@ -769,21 +776,24 @@ class Gateway:
             )
         option = "--gateway" if door.public_only else "--gateway-port (`gateway_port` in settings.toml)"
         where = (door.address, door.port, "the gateway", option)
-        return await self._open(door, [listen(*where)] if door.public_only else listen_as_localhost(*where))
+        listeners = [listen(*where)] if door.public_only else listen_as_localhost(*where)
+        for listener in listeners:
+            await self._open(door, listener)
+        return int(listeners[0].getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening, give what is under way a moment, close everything."""
-        doors, self._doors = self._doors, []
-        for listening, _ in doors:
-            listening.close()
-        of_doors = dict.fromkeys(clients for _, clients in doors)
-        for clients in of_doors:
+        doors, self._clients = self._clients.values(), {}
+        for listening in list(self._listeners):
+            self._shut(listening)
+        for clients in doors:
             clients.pre_shutdown()
-        await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for clients in of_doors))
+        await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for clients in doors))
         await self._courier.close()
 
-    async def _open(self, door: Door, listeners: Sequence[socket.socket]) -> int:
-        clients = _Clients(
+    async def _open(self, door: Door, listener: socket.socket) -> asyncio.Server:
+        """All listeners of one door share its bound on connections."""
+        clients = self._clients[door] = self._clients.get(door) or _Clients(
             door,
             functools.partial(self._handle, door),
             handler_cancellation=True,
@@ -794,11 +804,13 @@ class Gateway:
             max_field_size=16 * 1024,
         )
 
-        for listener in listeners:
-            listening = await asyncio.get_running_loop().create_server(clients.next, sock=listener)
-            self._doors.append((listening, clients))
-        port: int = listeners[0].getsockname()[1]
-        return port
+        listening = await asyncio.get_running_loop().create_server(clients.next, sock=listener)
+        self._listeners.append(listening)
+        return listening
+
+    def _shut(self, listening: asyncio.Server) -> None:
+        self._listeners.remove(listening)
+        listening.close()
 
     def _log_undelivered(self, what: str) -> None:
         """Once in a while per kind: a service that is down is asked for many times a second."""
@@ -823,6 +835,8 @@ class Gateway:
             means = _meaning(door, tuple(hosts))
             if isinstance(means, Malformed | Foreign):
                 raise Refused(foreign(means.host) if isinstance(means, Foreign) else HOST_MALFORMED)
+            if (otherwise := await self._answer_otherwise(request, target, hosts[0])) is not None:
+                return otherwise
             stranger = None if door.public_only else self._stranger(door, request, hosts[0])
             if not door.public_only and target.startswith(ENTER_PATH):
                 return self._enter(request, hosts[0], stranger)
@@ -837,7 +851,9 @@ class Gateway:
                 stranger = self._stranger(door, request, hosts[0], known.origins if known else ())
             member = not door.public_only and stranger is None
             located, name = await self._find(door, means, stranger)
-            return await self._carry(door, request, located, target, hosts[0], name, member)
+            asks, proxied = ITS_MEMBER if member else NOBODY, (request.remote or "") in door.proxies
+            parcel = await parcel_of(request, target, hosts[0], name, asks=asks, proxied=proxied)
+            return await self._carry(request, parcel, located, [])
         except Refused as refused:
             if refused.notice is NOT_LET_IN and (entrance := self._entrance(request, means)):
                 return entrance
@@ -852,27 +868,19 @@ class Gateway:
             answer.force_close()
             return answer
 
+    async def _answer_otherwise(
+        self, request: web.BaseRequest, target: str, host: str
+    ) -> web.StreamResponse | None:
+        """For gateways at which not only the Host says what is meant; None where it does."""
+        return None
+
     async def _carry(
-        self,
-        door: Door,
-        request: web.BaseRequest,
-        located: Located,
-        target: str,
-        host: str,
-        name: str,
-        member: bool,
+        self, request: web.BaseRequest, parcel: Parcel, located: Located, extra: Headers
     ) -> web.StreamResponse:
-        parcel = await parcel_of(
-            request,
-            target,
-            host,
-            name,
-            asks=ITS_MEMBER if member else NOBODY,
-            proxied=(request.remote or "") in door.proxies,
-        )
         attempt = await self._courier.carry(parcel, located)
         try:
-            extra = [("X-Colla-Replica", short(attempt.location.replica))] if member else []
+            if parcel.asks == ITS_MEMBER:
+                extra = [*extra, ("X-Colla-Replica", short(attempt.location.replica))]
             answer = await give(request, attempt, extra)
             if attempt.failure is None:
                 self.counts.delivered += 1

@@ -12,6 +12,7 @@ Begin
   colla group create NAME   found a group on this computer
   colla invite              let a friend in
   colla join                join a group to which you were invited
+  colla pass give NAME      let a phone in the house use the services
   colla deploy FOLDER       give the group a web site or a program
 
 Look

@@ -16,6 +16,7 @@ from colla.cli import (
     environment,
     files,
     members,
+    passes,
     secret,
     services,
     up,
@@ -82,6 +83,7 @@ members.add(app, group_app)
 services.add(app)
 secret.add(app)
 use.add(app)
+passes.add(app)
 app.add_typer(object_app, name="object", rich_help_panel=SHARE_PANEL)
 files.add(app, object_app)
 communication.add(app)

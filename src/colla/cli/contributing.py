@@ -165,7 +165,7 @@ class Gives:
         str | None,
         typer.Option(
             "--gateway",
-            help="Serve public services to everybody at ADDRESS:PORT, or none.",
+            help="Serve public services to everybody at ADDRESS:PORT, and in the house who has a pass; home:PORT for the house alone; or none.",
             rich_help_panel=PANEL,
         ),
     ] = None

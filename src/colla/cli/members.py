@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import time
 from pathlib import Path
 from typing import Annotated
@@ -17,6 +16,7 @@ from colla.cli.output import (
     list_text,
     moment_text,
     parse_duration,
+    qr_text,
     short_id,
     size_text,
 )
@@ -126,7 +126,7 @@ async def invite(
     else:
         _say_line(here, answer)
     if qr:
-        here.out.say(_qr_text(answer))
+        here.out.say(qr_text(answer.ticket))
     if answer.outlook:
         here.out.note(answer.outlook, "yellow")
 
@@ -149,19 +149,6 @@ def _say_line(here: Here, answer: InviteAnswer) -> None:
         if install.anywhere
         else f"It is sure to find colla only in this computer's network. {as_file}"
     )
-
-
-def _qr_text(answer: InviteAnswer) -> str:
-    # segno writes the colours of a terminal; blocks of text are understood everywhere and can be cleaned.
-    import segno
-
-    rows = [list(row) for row in segno.make(answer.ticket, micro=False).matrix_iter(border=2)]
-    rows += [[0] * len(rows[0])] * (len(rows) % 2)
-    blocks = {(0, 0): "█", (0, 1): "▀", (1, 0): "▄", (1, 1): " "}
-    text = io.StringIO()
-    for upper, lower in zip(rows[::2], rows[1::2], strict=True):
-        text.write("".join(blocks[bool(a), bool(b)] for a, b in zip(upper, lower, strict=True)) + "\n")
-    return text.getvalue().rstrip("\n")
 
 
 async def members(
@@ -344,7 +331,7 @@ async def retire_node(
 
 
 async def audit(here: Here) -> None:
-    """List who was let in by whom, roles, removals, commands run beside replicas, and keys of secrets that were given.
+    """List who was let in by whom, roles, removals, passes, commands run beside replicas, and keys of secrets that were given.
 
     Who came and went is kept for good. Of commands and keys each computer keeps the last thousand of its own, with the
     commands' arguments; those of others are shown for as long as the group keeps their events.

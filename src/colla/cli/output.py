@@ -300,6 +300,20 @@ def parse_pairs(texts: list[str]) -> dict[str, str]:
     return dict(parse_pair(text) for text in texts)
 
 
+def qr_text(text: str) -> str:
+    """A QR code, for a terminal."""
+    # segno writes the colours of a terminal; blocks of text are understood everywhere and can be cleaned.
+    import segno
+
+    rows = [list(row) for row in segno.make(text, micro=False).matrix_iter(border=2)]
+    rows += [[0] * len(rows[0])] * (len(rows) % 2)
+    blocks = {(0, 0): "█", (0, 1): "▀", (1, 0): "▄", (1, 1): " "}
+    return "\n".join(
+        "".join(blocks[bool(a), bool(b)] for a, b in zip(upper, lower, strict=True))
+        for upper, lower in zip(rows[::2], rows[1::2], strict=True)
+    )
+
+
 def short_id(text: str) -> str:
     """The first digits of a long hexadecimal id."""
     return text[:SHORT_ID]

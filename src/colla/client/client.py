@@ -147,8 +147,20 @@ class Client:
         """Who was removed or left."""
         return await self._call("GET", "members/former", tuple[types.FormerMemberReport, ...])
 
+    async def give_pass(self, request: types.PassRequest) -> types.PassAnswer:
+        """Let a phone or a visitor use services in this member's name. Raises `CollaError` (`bad_pass`, `not_found`…)."""
+        return await self._call("POST", "passes", types.PassAnswer, request)
+
+    async def passes(self) -> tuple[types.PassReport, ...]:
+        """All passes that were given in the group, oldest first."""
+        return await self._call("GET", "passes", tuple[types.PassReport, ...])
+
+    async def revoke_pass(self, which: str) -> types.PassRevokedAnswer:
+        """End a pass, named by its id or, one's own, by its name. Raises `CollaError` (`not_found`, `not_allowed`…)."""
+        return await self._call("DELETE", f"passes/{_quoted(which)}", types.PassRevokedAnswer)
+
     async def audit(self) -> tuple[types.AuditLine, ...]:
-        """Who was let in by whom, roles, removals, commands beside replicas and keys given, oldest first."""
+        """Who was let in by whom, roles, removals, passes, commands beside replicas and keys given, oldest first."""
         return await self._call("GET", "audit", tuple[types.AuditLine, ...])
 
     async def give_role(self, member: str, role: str) -> types.ChangedAnswer:

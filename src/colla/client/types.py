@@ -472,13 +472,48 @@ class ChangedAnswer(msgspec.Struct, frozen=True):
 class AuditLine(msgspec.Struct, frozen=True):
     """Something that was done, by the word and the clock of `computer`.
 
-    `kind` is founded, joined, role_changed, removed, left, retired, revoked, exec or keys_given.
+    `kind` is founded, joined, role_changed, removed, left, retired, revoked, pass_given, pass_revoked, exec or keys_given.
     """
 
     at_s: float
     kind: str
     text: str
     computer: str
+
+
+class PassRequest(msgspec.Struct, frozen=True):
+    """A pass for whom `name` says, which opens these services; all, also later ones, when none is named."""
+
+    name: str
+    services: tuple[str, ...] = ()
+    lasts_s: float = 90 * 24 * 3600.0
+
+
+class PassReport(msgspec.Struct, frozen=True):
+    """A pass that `member` gave. `fate` is valid, expired, revoked, or void: the computer that gave it belongs no more, or two claim it."""
+
+    id: str
+    name: str
+    member: str
+    services: tuple[str, ...]
+    expires_s: float
+    fate: str
+
+
+class PassAnswer(msgspec.Struct, frozen=True):
+    """A new pass; its password is told only here. `link` for browsers and `addresses` of services are empty unless this computer is a gateway in a home network."""
+
+    given: PassReport
+    password: str
+    link: str
+    addresses: dict[str, str]
+
+
+class PassRevokedAnswer(msgspec.Struct, frozen=True):
+    """Whose pass was revoked, and on how many computers that is kept already."""
+
+    name: str
+    copies: int
 
 
 class TicketReport(msgspec.Struct, frozen=True):

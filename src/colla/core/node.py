@@ -53,6 +53,7 @@ from colla.core.contract.views import Identity
 from colla.core.members.admission import ADMISSION_MESSAGES, Admission
 from colla.core.members.facts import check_record
 from colla.core.members.membership import Administering, Membership, Newcomers
+from colla.core.members.passes import Passes, register_passes
 from colla.core.members.requests import MemberRequests
 from colla.core.members.tickets import contacts
 from colla.core.objects.copies import CopyCounting, CopyPlacing, Holdings, Upkeep
@@ -233,6 +234,7 @@ class Core:
         self.administration = MemberRequests(
             setting, self.membership, self.admission, self.administering, self.book, writes, self.presence
         )
+        self.passes = Passes(setting, self.membership, writes)
         self.mailbox = Mailbox(setting, self.book, writes)
         self.happenings = Happenings(setting, self.book, writes)
         # The order in which they hear. The node itself comes last: it says goodbye, and carries out what had to wait.
@@ -249,6 +251,7 @@ class Core:
             writes,
             self.catalogue,
             self.administration,
+            self.passes,
             self.names,
             self.programs,
             placing,
@@ -510,6 +513,7 @@ def with_topics(book: RecordBook, config: Config) -> RecordBook:
     membership = Quota(numbers_max=quotas.membership_records, earliest_logs=True)
     book.register(TOPIC_MEMBERSHIP, check_record, quota=membership)
     register_catalogue(book, subjects_quota(quotas, quotas.services))
+    register_passes(book, quotas)
     register_names(
         book, subjects_quota(quotas, quotas.names), subjects_quota(quotas, quotas.names + quotas.service_keys)
     )

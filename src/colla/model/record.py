@@ -24,6 +24,7 @@ TOPIC_EVENTS = "events"
 TOPIC_HAPPENINGS = "happenings"
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
+TOPIC_PASSES = "passes"
 
 
 @total_ordering

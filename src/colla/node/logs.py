@@ -27,7 +27,7 @@ LOG_FILES_OLD = 2
 REPEATED_EVERY_S = 1.0
 NOTICES_KEPT = 512
 """Notices kept for those who begin to follow later."""
-ALARMING = ("database_corrupt", "founding_mended", "gateway_moved")
+ALARMING = ("database_corrupt", "door_shut", "founding_mended", "gateway_moved")
 FOLLOWER_NOTICES_MAX = 256
 """A follower that is slower than this many notices loses the oldest ones."""
 

@@ -75,6 +75,9 @@ ASKED: Final = frozenset(
         "POST answer-line",
         "POST page/code",
         "DELETE tickets/{id}",
+        "GET passes",
+        "POST passes",
+        "DELETE passes/{id}",
         "POST contribute",
         "POST leave",
     }

@@ -51,6 +51,7 @@ from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
 from colla.node.findings import DISK_FULL, Damages
 from colla.node.group_folder import Joining, add_founding
+from colla.node.house_door import NodePasses
 from colla.node.last_seconds import LastSeconds
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
@@ -182,7 +183,8 @@ class Node:
         resolver = NodeResolver(core, links, asking)
         self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of)
         self.forwards = Forwards(resolver, tunnels, SystemRandom())
-        self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer)
+        passes = NodePasses(core, multicast=self.settings.now.lan_discovery)
+        self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer, passes)
         self.relaying = Relaying(core, links, self.settings)
         self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
         self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver)

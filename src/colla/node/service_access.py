@@ -1,6 +1,6 @@
 """How people and programs reach services through this node: what `colla.access` needs of it, and the doors of its gateway.
 
-`contribute.gateway` is `ADDRESS:PORT`, such as `0.0.0.0:80`; that door serves public services only. The member's own
+`contribute.gateway` is `ADDRESS:PORT`, such as `0.0.0.0:80`; that door serves public services, and in its house who has a pass. The member's own
 is on loopback.
 """
 
@@ -14,9 +14,11 @@ import pwd
 from collections.abc import Callable, Sequence
 from random import SystemRandom
 from typing import assert_never
+from urllib.parse import quote
 
 from colla.access.doorkeeper import listener_of
 from colla.access.gateway import ENTER_PATH, Door, Gateway, Page
+from colla.access.house import HouseGateway
 from colla.access.interface import (
     LOOPBACK,
     Asks,
@@ -41,6 +43,7 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service, is_disputed
+from colla.node.house_door import HouseDoor, NodePasses
 from colla.node.links import LinkError, Links
 from colla.node.runner import Asking, now
 
@@ -216,8 +219,13 @@ def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:
             else:
                 name = f"{user.name}--{core.member_name(user.owner)}"
                 why = f'{used.name} does not let {user.name} use it. Its owner can, in colla.toml: used_by = ["{name}"]'
-        case ForNobody() | ForPass():
-            pass  # Nothing issues passes, so none that is shown counts.
+        case ForPass(shown):
+            if (held := core.passes.shown(shown, peer, used.id, now())) is not None:
+                giver = _line("Member", core.member_name(held.member)) + _line("Member-Id", held.member.hex())
+                return group + giver + _line("Pass", quote(held.given.name)) + _line("Pass-Id", held.id.hex())
+            why = "That pass does not count for this service. Ask a member for a new one."
+        case ForNobody():
+            pass
         case _:
             assert_never(header.asks)
     if not used.specification.public:
@@ -243,17 +251,23 @@ def _line(name: str, value: str) -> str:
 
 class GatewayDoors:
     """Opens and closes the doors as settings and contribution say. `tell` takes what the owner should know; `page` answers the
-    owner who asks for this computer itself.
+    owner who asks for this computer itself; `passes` count at the contributed door.
     """
 
     def __init__(
-        self, resolver: Resolver, tunnels: Tunnels, tell: Callable[[Notice], None], page: Page | None = None
+        self,
+        resolver: Resolver,
+        tunnels: Tunnels,
+        tell: Callable[[Notice], None],
+        page: Page | None = None,
+        passes: NodePasses | None = None,
     ) -> None:
         self._tell = tell
         self._resolver = resolver
         self._tunnels = tunnels
         self._own = Gateway(resolver, tunnels, SystemRandom(), page=page)
-        self._contributed: Gateway | None = None
+        self._passes = passes
+        self._contributed: Gateway | HouseDoor | None = None
         self._contribution = ""
         self.address = ""
         """Of the member's own door, once it is open."""
@@ -272,6 +286,11 @@ class GatewayDoors:
             )
         self.address = f"{LOOPBACK}:{port}"
 
+    @property
+    def house(self) -> HouseDoor | None:
+        """The contributed door, if there is one that takes passes."""
+        return self._contributed if isinstance(self._contributed, HouseDoor) else None
+
     def entrance(self, host_name: str = "") -> str:
         """An address that lets one browser in, once and soon, and leads it to the service, or to the page."""
         port = self.address.rpartition(":")[2]
@@ -283,7 +302,12 @@ class GatewayDoors:
             return
         door = parse_gateway(gateway) if gateway else None
         await self._close_contributed()
-        if door is not None:
+        if door is not None and self._passes is not None:
+            serving = HouseGateway(self._resolver, self._tunnels, SystemRandom(), door, self._passes)
+            house = HouseDoor(serving, self._passes, self._tell)
+            await house.open()
+            self._contributed = house
+        elif door is not None:
             self._contributed = Gateway(self._resolver, self._tunnels, SystemRandom())
             await self._contributed.listen(door)
         self._contribution = gateway

@@ -20,7 +20,7 @@ const PAGES = {
     show: Service,
     needs: one => ({ why: `services/${name(one)}/why`, logs: `services/${name(one)}/logs?lines=200`, secrets: `services/${name(one)}/secrets` }),
   },
-  people: { show: People, needs: () => ({ members: 'members', tickets: 'tickets' }) },
+  people: { show: People, needs: () => ({ members: 'members', tickets: 'tickets', passes: 'passes' }) },
   mine: { show: Mine, needs: () => ({ environments: 'environments' }) },
   add: { show: Add, needs: () => ({}) },
 }

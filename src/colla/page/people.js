@@ -3,12 +3,13 @@
 import { AnswerLine } from './answer.js'
 import { ask, name } from './api.js'
 import { Card, Failure, day, isHere, standing, useAction } from './parts.js'
+import { Passes } from './passes.js'
 import { sizeText, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const words = texts.people
 
-export function People({ status, members, tickets, look }) {
+export function People({ status, members, tickets, passes, look }) {
   const people = members instanceof Error ? [] : members
   const open = tickets instanceof Error ? [] : tickets.filter(one => one.fate === 'open')
   return html`
@@ -18,7 +19,8 @@ export function People({ status, members, tickets, look }) {
       <${Invite} look=${look} />
       <${AnswerLine} look=${look} />
       ${open.length > 0 && html`<${Open} tickets=${open} look=${look} />`}
-    </div>`
+    </div>
+    <${Passes} status=${status} people=${people} passes=${passes} look=${look} />`
 }
 
 function Matrix({ status, people }) {

@@ -38,6 +38,7 @@ def told(peer: bytes, asks: Asks, **shop: Any) -> list[str]:
         membership=SimpleNamespace(
             group_name="club", role_of=ROLES.get, owner_of={one: one for one in ROLES}.get
         ),
+        passes=SimpleNamespace(shown=lambda *_: None),
         member_name=bytes.decode,
         shown_name=lambda one: one.name,
     )

@@ -88,6 +88,8 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     """Services and secrets in one log of the catalogue, the eliminated ones included; also of one computer."""
     names: int = 16_384
     """Named objects in one log, the removed ones included; also of one computer, and apart from these of each service."""
+    passes: int = 1024
+    """Passes that one computer gives or revokes, the ended ones included."""
     service_keys: int = 1024
     """Room beside the names of a service in one log, for its keys and closed frontiers."""
     programs_bytes: int = 16 * 1024 * 1024

@@ -2,13 +2,14 @@
 
 from typing import Any, Final
 
-from colla.node.api import audit, communication, computer, meeting, members, objects, page, services
+from colla.node.api import audit, communication, computer, meeting, members, objects, page, passes, services
 from colla.node.api.routes import Route
 
 ROUTES: Final[tuple[Route[Any, Any], ...]] = (
     *computer.routes,
     *members.routes,
     *meeting.routes,
+    *passes.routes,
     *audit.routes,
     *services.routes,
     *objects.routes,

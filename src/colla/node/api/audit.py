@@ -7,6 +7,7 @@ from colla.core.members.history import gone_with, history
 from colla.core.node import Core
 from colla.core.services.catalogue import may_change
 from colla.model.ids import NodeId
+from colla.node.api.passes import pass_history
 from colla.node.api.routes import Call, Routes
 
 MOMENT_MS_MAX = 10**14
@@ -17,7 +18,7 @@ routes = Routes()
 
 @routes.get("audit")
 async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
-    """Who was let in by whom, roles, removals, commands beside replicas and keys given, oldest first."""
+    """Who was let in by whom, roles, removals, passes, commands beside replicas and keys given, oldest first."""
     roster = call.core.membership.roster
 
     def line(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditLine:
@@ -28,6 +29,7 @@ async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
     lines += [
         line(one.at_ms, one.author, one.event.kind, one.event.text) for one in call.core.happenings.traces()
     ]
+    lines += [line(record.stamp.wall_ms, record.log.node, *told) for record, *told in pass_history(call.core)]
     return tuple(sorted(lines, key=lambda one: one.at_s))
 
 

@@ -1,0 +1,173 @@
+"""A phone in a network namespace of its own uses private services with a pass: by a real browser, and by a CalDAV library."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from computers import Computer, deploy, everything, located
+from example_folders import copied, deployed, with_packages
+from msgspec.structs import replace
+from namespaces import Network
+from patience import eventually
+from playwright.async_api import Page, Playwright, async_playwright
+
+from colla.client import types
+from colla.model.contribution import GIVES_NOTHING
+from colla.node.settings import KeptSettings
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.partition
+    if CHROMIUM and shutil.which("bwrap")
+    else pytest.mark.skip(reason="needs chromium and bubblewrap"),
+]
+
+BOARD = """
+import http.server, json, os
+class Board(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.send_header("Content-Type", "text/html"); self.end_headers()
+        self.wfile.write(json.dumps([self.headers[name] for name in ("X-Colla-Member", "X-Colla-Pass", "Cookie")]).encode())
+        if self.path == "/endless":
+            self.rfile.read()
+    do_POST = do_GET
+http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Board).serve_forever()
+"""
+# One question from any port, as Android asks (RFC 6762, section 6.7).
+LOOK_UP = r"""
+import select, socket, sys
+asking = socket.socket(type=socket.SOCK_DGRAM)
+asking.bind((sys.argv[1], 0))
+asking.sendto(b"\0\7\0\0\0\1" + bytes(6) + b"\5colla\5local\0\0\1\0\1", ("224.0.0.251", 5353))
+if select.select([asking], [], [], 2)[0] and socket.inet_aton(sys.argv[2]) in asking.recv(1500):
+    print("found")
+"""
+DIARY = """
+import caldav, datetime, sys
+try:
+    (calendar,) = caldav.DAVClient(sys.argv[1], username="me", password=sys.argv[2]).principal().calendars()
+    calendar.save_event(dtstart=datetime.datetime(2027, 1, 1, 12), summary="Lunch")
+    print(*(event.icalendar_component["SUMMARY"] for event in calendar.events()))
+except caldav.lib.error.AuthorizationError:
+    print("out")
+"""
+House = tuple[Network, Computer, Computer]
+
+
+@pytest.fixture
+async def house(tmp_path: Path) -> AsyncIterator[House]:
+    """Anna's computer runs everything, Ben's nothing."""
+    with Network() as network:
+        anna, ben = (Computer(tmp_path, name, network.add(name)) for name in ("attic", "hall"))
+        network.add("phone")
+        try:
+            anna.found("circle", "hashing", everything(("process",)))
+            await anna.up()
+            ben.prepare(
+                (await anna.ask(lambda client: client.invite(types.InviteRequest()))).ticket, GIVES_NOTHING
+            )
+            KeptSettings(ben.folder).change(lan_discovery=True, gateway_port=8642)
+            await ben.up()
+            yield network, anna, ben
+        finally:
+            anna.unplug()
+            ben.unplug()
+
+
+async def python(prefix: list[str], *words: str) -> str:
+    pipe = asyncio.subprocess.PIPE
+    running = await asyncio.create_subprocess_exec(*prefix, sys.executable, *words, stdin=pipe, stdout=pipe)
+    said, _ = await running.communicate()
+    assert running.returncode == 0
+    return said.decode().strip()
+
+
+async def colla(computer: Computer, *words: str) -> str:
+    return await python([], "-m", "colla", *words, "--home", str(computer.home))
+
+
+async def browser(playwright: Playwright, prefix: list[str], program: Path) -> Page:
+    await asyncio.to_thread(program.write_text, f'#!/bin/sh\nexec {" ".join(prefix)} {CHROMIUM} "$@"\n')
+    await asyncio.to_thread(program.chmod, 0o755)
+    started = await playwright.chromium.launch(executable_path=program, args=["--no-proxy-server"], timeout=0)
+    tab = await started.new_page(viewport={"width": 390, "height": 800}, is_mobile=True)
+    tab.set_default_timeout(0)
+    return tab
+
+
+async def test_a_phone_is_let_in_on_the_page_and_is_out_when_its_pass_is_revoked(
+    house: House, tmp_path: Path
+) -> None:
+    network, anna, ben = house
+    (tmp_path / "board").mkdir()
+    (tmp_path / "board/app.py").write_text(BOARD)
+    await deploy(anna, tmp_path / "board", "board", 1, environment="process", command=("python3", "app.py"))
+    await eventually(lambda: located(anna, "board"), "the board runs")
+    async with async_playwright() as playwright:
+        desk = await browser(playwright, ben.prefix, tmp_path / "desk")
+        await desk.goto("http://localhost:8642/#/people")
+        await desk.fill("#pass [name=holder]", "Ben's")
+        await desk.select_option("#pass [name=service]", "board")
+        async with desk.expect_request("**/page/code") as drawn:
+            await desk.click("#pass button")
+        link = (await drawn.value).post_data_json["text"]
+        assert [one.services for one in await ben.ask(lambda client: client.passes())] == [("board",)]
+        assert "board, until" in await desk.inner_text("#passes")
+        assert link.startswith(f"http://{network.addresses['hall']}:8642/")
+
+        phone = await browser(playwright, network.prefixes["phone"], tmp_path / "phone")
+        await phone.goto(link, wait_until="commit")
+        await phone.get_by_role("link", name="board").click()
+        told = '["ben", "Ben%27s", null]'
+        await phone.get_by_text(told).wait_for()
+        assert await phone.evaluate("fetch('/', {method: 'POST'}).then(got => got.text())") == told
+        asking = (
+            network.prefixes["phone"],
+            "-c",
+            LOOK_UP,
+            network.addresses["phone"],
+            network.addresses["hall"],
+        )
+        await eventually(lambda: python(*asking), "colla.local is answered")
+
+        await phone.evaluate("fetch('/endless').then(got => { window.rest = got.text().catch(() => 'cut') })")
+        await desk.click("#passes button")
+        assert await phone.evaluate("rest") == "cut"
+        assert (await phone.goto(link.partition(".colla")[0])).status == 403
+        await phone.goto(link, wait_until="commit")
+        await phone.get_by_text("That pass does not count").wait_for()
+    audit = await ben.ask(lambda client: client.audit())
+    assert [line.kind for line in audit if "Ben's" in line.text] == ["pass_given", "pass_revoked"]
+
+
+async def test_a_calendar_program_has_a_password_at_any_gateway(house: House, tmp_path: Path) -> None:
+    network, anna, ben = house
+    folder = copied("calendar", tmp_path)
+    with_packages(folder, "radicale")
+    await deployed(anna, folder, 1)
+    await eventually(lambda: located(anna, "calendar"), "the calendar runs")
+    given = json.loads(await colla(anna, "pass", "give", "diary", "calendar", "--json"))
+
+    async def known_as(fate: str) -> bool:
+        return ("diary", fate) in [
+            (one.name, one.fate) for one in await ben.ask(lambda client: client.passes())
+        ]
+
+    await eventually(lambda: known_as("valid"), "Ben's computer knows the pass")
+    await ben.ask(lambda client: client.contribute(replace(GIVES_NOTHING, gateway="0.0.0.0:8080")))
+    # Another pass keeps the calendar's port open when the first is gone.
+    await ben.ask(lambda client: client.give_pass(types.PassRequest("another")))
+    url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
+    diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
+    assert await python(*diary) == "Lunch"
+    assert "counts no more" in await colla(anna, "pass", "revoke", "diary")
+    await eventually(lambda: known_as("revoked"), "Ben's computer has heard")
+    assert await python(*diary) == "out"
