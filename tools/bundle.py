@@ -77,7 +77,7 @@ def main() -> None:
     target.with_suffix(".new").write_bytes(content)
     target.with_suffix(".new").replace(target)
     print(
-        f"{os.path.relpath(target)}: {len(content) / 1e6:.0f} MB, for Linux {platform.machine()} with glibc {glibc} or newer"
+        f"{target}: {len(content) / 1e6:.0f} MB, for Linux {platform.machine()} with glibc {glibc} or newer"
     )
 
 

@@ -15,12 +15,14 @@ from pathlib import Path
 
 import pytest
 from computers import Computer, everything
+from namespaces import INTERNET, Network
 from patience import eventually
 
 from colla.client import types
 from colla.client.bundle import invitation_line, write_invitation
 from colla.node.bundle_door import WAITING_MAX
 from colla.node.group_folder import ticket_in
+from colla.node.settings import KeptSettings
 
 FETCHERS = [name for name in ("wget", "curl") if shutil.which(name)]
 pytestmark = [
@@ -99,6 +101,44 @@ async def test_the_line_runs_the_bundle_while_its_ticket_is_open(tmp_path: Path)
         await eventually(closed, "the door is closed")
     finally:
         attic.unplug()
+
+
+@pytest.mark.partition
+@pytest.mark.nat
+async def test_a_home_whose_router_opens_serves_for_one_that_is_hidden_and_off(tmp_path: Path) -> None:
+    with Network(INTERNET) as network:
+        kind = network.add_home("kind")
+        attic = Computer(tmp_path, "attic", [*kind.add("attic"), "env", "COLLA_ROUTER=on"])
+        kind.answers(network.addresses["kind"], "PCP")
+        cellar = Computer(tmp_path, "cellar", network.add_home("plain").add("cellar"))
+        friend = network.add("friend")
+
+        async def far(computer: Computer) -> tuple[str, str] | None:
+            ticket, install = await invite(computer)
+            return (ticket, install.line) if install.anywhere else None
+
+        try:
+            attic.found("circle", "hashing", everything(()))
+            KeptSettings(attic.folder).change(router=True)
+            await attic.up()
+            ticket, line = await eventually(lambda: far(attic), "the router has agreed")
+            assert await paste(line, friend) == f"join {ticket}"
+            cellar.prepare(ticket, everything(()))
+            await cellar.up()
+            ticket, line = await eventually(lambda: far(cellar), "attic serves for cellar")
+            cellar.unplug()
+            assert await paste(line, friend) == f"join {ticket}"
+            assert kind.opened() == 2
+            async with attic.client() as client:
+                for one in await client.tickets():
+                    if one.fate == "open":
+                        await client.revoke_ticket(one.id)
+            await eventually(
+                lambda: asyncio.to_thread(lambda: kind.opened() == 1), "only the UDP port is open"
+            )
+        finally:
+            attic.unplug()
+            cellar.unplug()
 
 
 def test_no_address_says_anything_to_the_shell() -> None:
