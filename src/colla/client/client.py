@@ -239,6 +239,10 @@ class Client:
         """Why the replicas of the service run where they run."""
         return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport)
 
+    async def what_if(self, computer: str) -> tuple[types.ForecastReport, ...]:
+        """What would become of the services on a computer if it died now."""
+        return await self._call("GET", f"nodes/{_quoted(computer)}/what-if", tuple[types.ForecastReport, ...])
+
     def logs(
         self, name: str, lines: int = 200, *, follow: bool = False
     ) -> AsyncIterator[types.LogLineReport]:

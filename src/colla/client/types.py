@@ -215,6 +215,20 @@ class WhyReport(msgspec.Struct, frozen=True):
     history: tuple[str, ...]
 
 
+class ForecastReport(msgspec.Struct, frozen=True):
+    """What would become of one service if a computer died now. `staying` go on answering; a new replica starts on one of `takers`.
+
+    `lacks` says why none would: `room`, `files`, `secrets`, `master`; or `answer`, when its master does not say. `crowded`: the
+    takers have room for this one, but perhaps not for all that would come.
+    """
+
+    service: str
+    staying: tuple[str, ...] = ()
+    takers: tuple[str, ...] = ()
+    lacks: str = ""
+    crowded: bool = False
+
+
 class LogsRequest(msgspec.Struct, frozen=True):
     """The newest `lines` of all replicas, then, with `follow`, those to come."""
 

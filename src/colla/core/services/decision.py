@@ -283,8 +283,22 @@ def _load(capacity: Capacity | None) -> float:
 
 def choose(verdicts: Sequence[Verdict], rng: Random, best_choices: int) -> Verdict | None:
     """One of the best `best_choices` fit ones that spread as well as the very best; None when nobody is fit."""
+    equal = spreading_best(verdicts)
+    return rng.choice(equal[:best_choices]) if equal else None
+
+
+def spreading_best(verdicts: Sequence[Verdict]) -> list[Verdict]:
+    """The fit ones that spread as well as the very best."""
     fit = [verdict for verdict in verdicts if verdict.fit]
-    if not fit:
-        return None
-    equal = [verdict for verdict in fit if verdict.spread == fit[0].spread]
-    return rng.choice(equal[:best_choices])
+    return [verdict for verdict in fit if verdict.spread == fit[0].spread]
+
+
+def share_taken(capacity: Capacity | None, specification: SignedSpecification) -> float:
+    """How much of what is free at a fit executor one replica takes (0 to 1), by what is scarcest."""
+    if capacity is None:
+        return 0.0
+    return max(
+        1 / max(1, capacity.replicas_max - capacity.replicas),
+        specification.limits.cpus / max(EPSILON, capacity.cpus - capacity.cpus_reserved),
+        specification.limits.memory_bytes / max(1, capacity.memory_bytes - capacity.memory_reserved_bytes),
+    )

@@ -108,6 +108,7 @@ class Answering:
                 len(self._supervisor.locations(mastery, now)),
                 tuple(self._lines(mastery, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastery.history),
+                self._supervisor.forecast(mastery, message.without, now) if message.without else None,
             )
         self._setting.outbox.send(peer, answer, unbarriered=True)
 
@@ -173,9 +174,10 @@ class ServiceLocated(msgspec.Struct, frozen=True):
 
 
 class ExplainService(Request, frozen=True):
-    """Why do replicas run where they run? Answer: `Explanation`."""
+    """Why do replicas run where they run, and what if the node `without` died now? Answer: `Explanation`."""
 
     service: ServiceId
+    without: NodeId | None = None
 
 
 class RefreshDue(Timer, frozen=True):
@@ -214,6 +216,7 @@ class Asking(msgspec.Struct):
     explain: bool
     until_s: float
     attempt: int = 0
+    without: NodeId | None = None
 
 
 class UserAgent:
@@ -340,7 +343,8 @@ class UserAgent:
     def explain(self, request_id: int, request: ExplainService, now: Instant) -> None:
         """Raises as `locate`."""
         self._check(request.service)
-        self._ask(request_id, Asking(request.service, True, now.boot_s + self._config.locate_timeout_s), now)
+        until_s = now.boot_s + self._config.locate_timeout_s
+        self._ask(request_id, Asking(request.service, True, until_s, without=request.without), now)
 
     def _check(self, service: ServiceId) -> None:
         self._setting.member()
@@ -442,7 +446,9 @@ class UserAgent:
 
     def _ask_node(self, request_id: int, asking: Asking, node: NodeId, now: Instant) -> None:
         if asking.explain:
-            self._setting.outbox.send(node, AskWhy(asking.service, request_id), unbarriered=True)
+            self._setting.outbox.send(
+                node, AskWhy(asking.service, request_id, asking.without), unbarriered=True
+            )
         else:
             self._locate(asking.service, node, now)
 

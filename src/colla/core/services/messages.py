@@ -6,7 +6,7 @@ Whose word about mastership counts, and whom an executor obeys, is judged by who
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -347,10 +347,23 @@ class LocationFailed(Message, frozen=True, tag="loc-"):
 
 
 class AskWhy(Message, frozen=True, tag="why?"):
-    """Why do the replicas of this service run where they run, and what is missing?"""
+    """Why do the replicas of this service run where they run, and what is missing? And what if the node `without` died now?"""
 
     service: ServiceId
     nonce: int
+    without: NodeId | None = None
+
+
+class Forecast(msgspec.Struct, frozen=True):
+    """What would become of a service if one node died now.
+
+    `staying`: who would go on serving. `takers`: among whom a new replica would be placed, the best first, each with the share of its
+    free room that this takes. `lacks`: why none would be although one is wanted.
+    """
+
+    staying: tuple[NodeId, ...]
+    takers: tuple[tuple[NodeId, float], ...] = ()
+    lacks: Literal["", "master", "files", "secrets", "room"] = ""
 
 
 class WhyLine(msgspec.Struct, frozen=True, array_like=True):
@@ -373,6 +386,7 @@ class Explanation(Message, frozen=True, tag="why!"):
     running: int
     lines: tuple[WhyLine, ...]
     history: tuple[str, ...] = ()
+    forecast: Forecast | None = None
 
 
 # How the key of a secret comes to an executor: it asks the master, the master sends a holder, the holder answers it.

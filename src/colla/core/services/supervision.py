@@ -38,6 +38,8 @@ from colla.core.services.decision import (
     choose,
     decide,
     judge,
+    share_taken,
+    spreading_best,
 )
 from colla.core.services.mastery import (
     SERVING,
@@ -52,6 +54,7 @@ from colla.core.services.mastery import (
 from colla.core.services.messages import (
     NOT_ENTRUSTED,
     Capacity,
+    Forecast,
     InventoryAnswer,
     InventoryEntry,
     InventoryQuery,
@@ -771,6 +774,51 @@ class Supervisor:
         """Placement's judgement of every executor now, the best first."""
         service = self._setting.catalogue.service(mastery.service)
         return self._verdicts(mastery, service, now) if service is not None else []
+
+    def forecast(self, mastery: Mastery, dead: NodeId, now: Instant) -> Forecast | None:
+        """What `decide` and placement say without this node; None before the inventory. Changes nothing and sends nothing."""
+        setting, service = self._setting, self._setting.catalogue.service(mastery.service)
+        if service is None or mastery.phase is not Phase.ACTING:
+            return None
+        after = msgspec.structs.replace(
+            mastery,
+            replicas={node: one for node, one in mastery.replicas.items() if node != dead},
+            offers={node: one for node, one in mastery.offers.items() if node != dead},
+        )
+        staying = tuple(one.node for one in self.locations(after, now))
+        refusing = [node for node, one in mastery.refusals.items() if now.boot_s < one.retry_s]
+        taken = dict.fromkeys((dead, *after.replicas, *after.offers, *refusing))
+        # A spare is placed while the silent node still counts, a successor when it does not: either may come first.
+        takers = {
+            verdict.node: share_taken(self._capacities.get(verdict.node), service.specification)
+            for known in (mastery, after)
+            for verdict in spreading_best(
+                [v for v in self._verdicts(known, service, now) if v.node not in taken]
+            )
+        }
+        replicas = tuple(self._judged(after, node, service, now) for node in after.replicas)
+        situation = Situation(
+            after.wanted, replicas, len(after.offers), bool(takers), may_spare=False, trim_now=False
+        )
+        if not decide(situation).starts:
+            return Forecast(staying)
+
+        def remains(*nodes: NodeId) -> bool:
+            return any(node != dead and setting.presence.is_present(node) for node in nodes)
+
+        keepers = setting.repositories_for(service.specification.object)[: setting.config.copies.copies]
+        holders = [node for node, holds in mastery.holders.items() if holds]
+        if not remains(*staying, *keepers, *holders, *mastery.preseeded):
+            return Forecast(staying, lacks="files")
+        if not remains(*setting.dispatchers_for(service.id)):
+            return Forecast(staying, lacks="master")
+        if service.lacking or not all(
+            remains(*staying, *(key.node for key in one.keys)) for one in service.secrets
+        ):
+            return Forecast(staying, lacks="secrets")
+        return Forecast(
+            staying, tuple(takers.items())[: self._config.why_lines_max], "" if takers else "room"
+        )
 
     def _verdicts(self, mastery: Mastery, service: Service, now: Instant) -> list[Verdict]:
         """It costs a look at everybody who is here, so a group in which nothing is missing seldom asks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any, Final
@@ -12,7 +13,7 @@ from colla.access.doorkeeper import system_tells
 from colla.client import types
 from colla.core.services.catalogue import may_change
 from colla.core.services.locating import ExplainService, LocateService
-from colla.core.services.messages import Explanation
+from colla.core.services.messages import Explanation, Forecast
 from colla.core.services.requests import (
     CreateService,
     EliminateService,
@@ -25,7 +26,7 @@ from colla.core.services.requests import (
     Written,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import (
     NAMED_MAX,
     REPLICAS_MAX,
@@ -159,6 +160,41 @@ async def _why(call: Call[None]) -> types.WhyReport:
         running=found.running,
         lines=lines,
         history=found.history,
+    )
+
+
+@routes.get("nodes/{name}/what-if", "not_found")
+async def _what_if(call: Call[None]) -> tuple[types.ForecastReport, ...]:
+    """What would become of the services on a computer if it died now, as their masters would decide."""
+    core, dead = call.core, call.computer(call.path["name"])
+
+    async def forecast(service: types.ServiceReport) -> Forecast | None:
+        try:
+            found: Explanation = await call.ask(ExplainService(ServiceId(bytes.fromhex(service.id)), dead))
+        except CollaError as error:
+            if error.code != "no_master":
+                raise
+            return None
+        return found.forecast
+
+    there = [one for one in await service_reports(call) if any(at.node == dead.hex() for at in one.locations)]
+    forecasts = await asyncio.gather(*map(forecast, there))
+    # Each master speaks of its own service, and all may count on the same free room.
+    asked: dict[NodeId, float] = {}
+    for one in filter(None, forecasts):
+        for node, share in one.takers:
+            asked[node] = asked.get(node, 0.0) + share / len(one.takers)
+    return tuple(
+        types.ForecastReport(service.name, lacks="answer")
+        if one is None
+        else types.ForecastReport(
+            service.name,
+            staying=tuple(sorted(map(core.node_name, one.staying))),
+            takers=tuple(core.node_name(node) for node, _ in one.takers),
+            lacks=one.lacks,
+            crowded=bool(one.takers) and all(round(asked[node], 6) > 1 for node, _ in one.takers),
+        )
+        for service, one in zip(there, forecasts, strict=True)
     )
 
 
