@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bundle bundle-test test check same format reference bench fuzz chaos lies paper scale hunt soak lock clean
+.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos lies paper scale hunt soak lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -43,6 +43,14 @@ format: $(INSTALLED) ## format the code and mend what ruff can mend
 
 reference: $(INSTALLED) ## write the generated parts of docs/reference again, after a change of what they show
 	@$(BIN)/python tools/reference.py
+
+picture: $(INSTALLED) ## record the README's loop and the docs' screenshots from a real group (needs chromium)
+	@PYTHONPATH=tests/support $(BIN)/python tools/picture.py
+
+axe: $(INSTALLED) ## fetch axe-core, with which the tests judge whether everybody can use the page (needs npm)
+	@cd .venv && npm pack --silent axe-core@4.14.1 >/dev/null \
+	  && echo "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745  axe-core-4.14.1.tgz" | sha256sum -c --quiet \
+	  && tar -xzf axe-core-4.14.1.tgz --strip-components 1 package/axe.min.js
 
 bench: $(INSTALLED) ## the benchmark tables of docs/reference/benchmarks.md (ARGS="--quick")
 	@$(BIN)/python -m benchmarks $(ARGS)

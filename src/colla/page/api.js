@@ -39,8 +39,8 @@ export async function ask(method, path, body) {
 
 export const name = encodeURIComponent
 
-/** Change some fields of what this computer gives, as it is now, and keep the rest. */
+/** Change some fields of what this computer gives, as it is now, and keep the rest. `changes` may be a function of that. */
 export async function contribute(changes) {
   const { node } = await ask('GET', 'status')
-  return ask('POST', 'contribute', { contribution: { ...node.contribution, ...changes } })
+  return ask('POST', 'contribute', { contribution: { ...node.contribution, ...typeof changes === 'function' ? changes(node.contribution) : changes } })
 }

@@ -18,7 +18,8 @@ const PAGES = {
   home: { show: Home, needs: () => ({}) },
   service: {
     show: Service,
-    needs: one => ({ why: `services/${name(one)}/why`, logs: `services/${name(one)}/logs?lines=200`, secrets: `services/${name(one)}/secrets` }),
+    needs: (one, { services }) => services.some(each => each.name === one && each.master)
+      ? { why: `services/${name(one)}/why`, logs: `services/${name(one)}/logs?lines=200` } : {},
   },
   people: { show: People, needs: () => ({ members: 'members', tickets: 'tickets', passes: 'passes' }) },
   mine: { show: Mine, needs: () => ({ environments: 'environments' }) },
@@ -41,10 +42,10 @@ function useLook(here) {
       if (looking) { again = true; return }
       looking = true
       clearTimeout(timer)
-      const needs = Object.entries((PAGES[here.page] || PAGES.home).needs(here.about))
       try {
-        const [status, told, ...more] = await Promise.all([
-          ask('GET', 'status'),
+        const status = await ask('GET', 'status')
+        const needs = Object.entries((PAGES[here.page] || PAGES.home).needs(here.about, status))
+        const [told, ...more] = await Promise.all([
           story.current.read(),
           ...needs.map(([, path]) => ask('GET', path).catch(error => {
             if (error.code === 'unreachable') throw error

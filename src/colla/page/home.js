@@ -1,9 +1,9 @@
 // Home: whether everything answers, in one sentence, and the group itself as a picture that lives.
 
 import { ask, name } from './api.js'
-import { Card, Failure, isHere, isWilling, moment, standing, useAction } from './parts.js'
+import { Card, Failure, isHere, isWilling, moment, standing } from './parts.js'
 import { texts } from './texts.js'
-import { html, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 
 const STORY_SHOWN = 6
 const FLIGHT_MS = 700
@@ -45,11 +45,15 @@ function useFlights(scene, placed) {
   useLayoutEffect(() => {
     const now = {}
     const calm = matchMedia('(prefers-reduced-motion: reduce)').matches
-    for (const chip of scene.current.querySelectorAll('[data-chip]')) {
+    const chips = [...scene.current.querySelectorAll('[data-chip]')]
+    const stays = key => chips.some(chip => chip.dataset.chip === key)
+    const origins = Object.entries(before.current).sort(([one], [other]) => stays(one) - stays(other))
+    for (const chip of chips) {
+      for (const flight of chip.getAnimations()) flight.finish()
       const key = chip.dataset.chip
       const { x, y } = chip.getBoundingClientRect()
       now[key] = { x: x + scrollX, y: y + scrollY }
-      const from = before.current[key] || Object.entries(before.current).find(([old]) => old.split('@')[0] === key.split('@')[0])?.[1]
+      const from = before.current[key] || origins.find(([old]) => old.split('@')[0] === key.split('@')[0])?.[1]
       if (!from || calm || !Object.keys(before.current).length) continue
       const dx = from.x - now[key].x, dy = from.y - now[key].y
       if (Math.abs(dx) + Math.abs(dy) < 2) continue
@@ -59,20 +63,44 @@ function useFlights(scene, placed) {
   }, [placed])
 }
 
+/** What the masters say would happen without this computer, asked again with each look at the group: `{fates}`, `{error}` or nothing yet. */
+function useForecast(computer, status) {
+  const [told, tell] = useState({})
+  const waiting = useRef('')
+  useEffect(() => {
+    if (waiting.current === computer) return
+    waiting.current = computer
+    if (!computer) return
+    ask('GET', `nodes/${name(computer)}/what-if`).then(fates => ({ fates }), error => ({ error })).then(found => {
+      if (waiting.current !== computer) return
+      waiting.current = ''
+      tell({ computer, ...found })
+    })
+  }, [computer, status])
+  useEffect(() => tell({}), [computer])
+  return told.computer === computer ? told : {}
+}
+
 export function Home({ status, story }) {
   const scene = useRef(null)
-  const [asked, askAbout] = useState('')
+  const [wished, askAbout] = useState('')
   const [mood, one, other] = judged(status)
   const computers = status.computers.filter(each => each.phase !== 'left' || each.me)
   const active = status.services.filter(each => each.active)
-  useFlights(scene, JSON.stringify([asked, active.map(placesOf)]))
+  // When it falls silent indeed, the picture shows what is.
+  const asked = computers.some(each => each.name === wished && each.phase === 'present') ? wished : ''
+  useEffect(() => { if (wished && !asked) askAbout('') }, [wished, asked])
+  const { fates, error } = useForecast(asked, status)
+  useFlights(scene, JSON.stringify([fates, active.map(placesOf)]))
   return html`
-    <h1><em class=${mood}>${one}</em> ${other}</h1>
+    <h1 aria-live="polite" aria-atomic="true"><em class=${mood}>${one}</em> ${other}</h1>
     <p class="sub">${summary(status)}</p>
-    <section class="scene" ref=${scene} aria-label=${texts.home.picture}>
+    <section class="scene" ref=${scene} aria-label=${texts.home.picture} onKeyDown=${event => event.key === 'Escape' && askAbout('')}>
       ${computers.map(computer => html`<${Computer} key=${computer.node} computer=${computer}
-        services=${active.filter(each => placesOf(each).includes(computer.name))} />`)}
+        asked=${asked === computer.name} askAbout=${askAbout} coming=${(fates || []).filter(fate => fate.takers.includes(computer.name))}
+        services=${fates && asked === computer.name ? [] : active.filter(each => placesOf(each).includes(computer.name))} />`)}
     </section>
+    <div role="status">${fates && html`<${Forecast} computer=${asked} fates=${fates} />`}<${Failure} error=${error} /></div>
     <div class="row">
       <${Card} title=${texts.home.happened}><${Happened} lines=${story} /><//>
       <${Card} title=${texts.home.next}>
@@ -81,18 +109,31 @@ export function Home({ status, story }) {
     </div>`
 }
 
-function Computer({ computer, services }) {
-  const { home } = texts
+function Forecast({ computer, fates }) {
+  const { what } = texts
+  const card = useRef(null)
+  useEffect(() => { card.current.scrollIntoView({ block: 'nearest' }) }, [computer])
+  const mood = ({ staying, lacks, crowded }) => staying.length && !lacks && !crowded ? 'good' : !staying.length && lacks && lacks !== 'answer' ? 'bad' : 'warn'
+  return html`<section class="card forecast" ref=${card}><h2>${what.title(computer)}</h2>
+    ${fates.length ? html`<ul>${fates.map(fate => html`<li key=${fate.service}><b class=${mood(fate)}>${fate.service}</b> ${what.fate(fate)}</li>`)}</ul>` : what.nothing}
+  </section>`
+}
+
+function Computer({ computer, services, coming, asked, askAbout }) {
+  const { home, what } = texts
   const on = isHere(computer)
-  const how = standing(computer) || (services.length ? '' : isWilling(computer) ? home.idle : home.none)
+  const how = asked ? what.dead : standing(computer) || (services.length + coming.length ? '' : isWilling(computer) ? home.idle : home.none)
   return html`
-    <article class=${`pc ${on ? '' : 'dark'}`}>
+    <article class=${`pc ${asked || computer.phase !== 'present' ? 'dark' : ''}`} aria-label=${computer.name}>
       <div class="screen">
         ${services.map(service => html`<a key=${service.id} class="chip" data-chip=${`${service.name}@${computer.name}`} href=${`#/service/${name(service.name)}`}>${service.name}</a>`)}
+        ${coming.map(fate => html`<span key=${fate.service} class="chip coming" data-chip=${`${fate.service}@${computer.name}`}>${fate.service} <small>${fate.takers.length > 1 || fate.crowded ? what.mayTake : what.takes}</small></span>`)}
         ${how && html`<span class="how">${how}</span>`}
       </div>
-      <h2><i class=${`dot ${on ? computer.phase === 'suspected' || computer.paused || computer.draining ? 'warn' : 'good' : ''}`}></i>${computer.name}</h2>
+      <h2><i class=${`dot ${on && !asked ? computer.phase === 'suspected' || computer.paused || computer.draining ? 'warn' : 'good' : ''}`}></i>${computer.name}</h2>
       <small>${computer.member}${computer.me ? ` · ${home.here}` : ''}</small>
+      <button type="button" class="what-if" disabled=${computer.phase !== 'present'} aria-label=${`${computer.name}: ${asked ? what.back : what.ask}`}
+        onClick=${() => askAbout(asked ? '' : computer.name)}>${asked ? what.back : what.ask}</button>
     </article>`
 }
 

@@ -3,7 +3,7 @@
 import { ask, contribute, name } from './api.js'
 import { Card, Failure, Sure, useAction } from './parts.js'
 import { sizeText, texts } from './texts.js'
-import { html, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 
 const words = texts.mine
 const ALL = ['user', 'repository', 'group', 'dispatcher', 'executor']
@@ -24,24 +24,28 @@ const reasonable = has => ({
 export function Mine({ status, environments, look }) {
   const { node } = status
   const gives = node.contribution
-  const [change, busy, error] = useAction(contribute, look)
+  // One change after the other, and nothing is disabled meanwhile: a keyboard would lose its place.
+  const last = useRef(Promise.resolve())
+  const [error, fail] = useState(null)
+  const change = changes => last.current = last.current.then(() => contribute(changes))
+    .then(() => { fail(null); look(); return true }, fail)
   const giving = gives.agents.includes('executor') && gives.cpus > 0
   const resting = gives.paused || gives.draining
   const here = status.services.filter(one => one.locations.some(place => place.node === node.node))
   const title = gives.paused ? words.paused : gives.draining ? words.draining : giving ? words.gives : words.nothing
   return html`
-    <h1>${title(node.name)}</h1>
+    <h1 aria-live="polite">${title(node.name)}</h1>
     <p class="sub">${words.you}</p>
     <${Failure} error=${error} />
     <div class="big">
-      ${resting ? html`<button key="on" type="button" class="first" disabled=${busy} onClick=${() => change({ paused: false, draining: false })}>${words.resume}</button><span>${words.resumeHint}</span>`
-        : giving ? html`<button key="off" type="button" class="first" disabled=${busy} onClick=${() => change({ paused: true })}>${words.pause}</button><span>${words.pauseHint}</span>`
-        : html`<button key="begin" type="button" class="first" disabled=${busy} onClick=${() => change(reasonable(node.has))}>${words.begin}</button><span>${words.beginHint}</span>`}
+      ${resting ? html`<button type="button" class="first" onClick=${() => change({ paused: false, draining: false })}>${words.resume}</button><span>${words.resumeHint}</span>`
+        : giving ? html`<button type="button" class="first" onClick=${() => change({ paused: true })}>${words.pause}</button><span>${words.pauseHint}</span>`
+        : html`<button type="button" class="first" onClick=${() => change(reasonable(node.has))}>${words.begin}</button><span>${words.beginHint}</span>`}
     </div>
     <div class="row">
       <div>
-        ${giving && html`<${Much} ...${{ gives, has: node.has, change, busy }} />`}
-        ${giving && html`<${What} ...${{ gives, environments, change, busy }} />`}
+        ${giving && html`<${Much} ...${{ gives, has: node.has, change }} />`}
+        ${giving && html`<${What} ...${{ gives, environments, change }} />`}
       </div>
       <div>
         <${Card} title=${words.now}>${here.length
@@ -52,38 +56,37 @@ export function Mine({ status, environments, look }) {
     </div>`
 }
 
-function Much({ gives, has, change, busy }) {
+function Much({ gives, has, change }) {
   const disk = has.disk_free_bytes + gives.disk_bytes
   return html`<${Card} title=${words.much}>
-    <${Slider} label=${words.cpus} value=${gives.cpus} min="0.5" max=${has.cpus} step="0.5" busy=${busy}
+    <${Slider} label=${words.cpus} value=${gives.cpus} min="0.5" max=${has.cpus} step="0.5"
       text=${value => words.of(value, words.cores(has.cpus))} set=${cpus => change({ cpus })} />
-    <${Slider} label=${words.memory} value=${gives.memory_bytes} min=${STEP} max=${Math.floor(has.memory_bytes / STEP) * STEP} step=${STEP} busy=${busy}
+    <${Slider} label=${words.memory} value=${gives.memory_bytes} min=${STEP} max=${Math.floor(has.memory_bytes / STEP) * STEP} step=${STEP}
       text=${value => words.of(sizeText(value), sizeText(has.memory_bytes))} set=${memory_bytes => change({ memory_bytes })} />
-    <${Slider} label=${words.disk} value=${gives.disk_bytes} min="0" max=${Math.floor(disk / GIB) * GIB} step=${GIB} busy=${busy}
+    <${Slider} label=${words.disk} value=${gives.disk_bytes} min="0" max=${Math.floor(disk / GIB) * GIB} step=${GIB}
       text=${value => words.of(sizeText(value), sizeText(disk))} set=${disk_bytes => change({ disk_bytes })} />
   <//>`
 }
 
 /** Shows what is meant while it is moved, and says it when it is let go. */
-function Slider({ label, value, text, set, busy, ...range }) {
+function Slider({ label, value, text, set, ...range }) {
   const [moved, move] = useState(null)
   const shown = moved ?? value
-  return html`<label class="slider"><span>${label}</span><output>${text(shown)}</output>
-    <input type="range" ...${range} value=${shown} aria-valuetext=${text(shown)} disabled=${busy}
+  useEffect(() => { if (moved === value) move(null) }, [moved, value])
+  return html`<label class="slider"><span>${label}</span><span class="amount" aria-hidden="true">${text(shown)}</span>
+    <input type="range" ...${range} value=${shown} aria-valuetext=${text(shown)}
       onInput=${event => move(Number(event.target.value))}
-      onChange=${async event => { await set(Number(event.target.value)); move(null) }} /></label>`
+      onChange=${async event => { if (!await set(Number(event.target.value))) move(null) }} /></label>`
 }
 
-function What({ gives, environments, change, busy }) {
+function What({ gives, environments, change }) {
   const known = environments instanceof Error ? [] : environments
   const broken = kind => known.some(one => one.kind === kind && one.given && !one.attached && one.problem)
-  const toggle = kind => change({
-    environments: gives.environments.includes(kind) ? gives.environments.filter(one => one !== kind) : [...gives.environments, kind],
-  })
+  const allow = (kind, on) => change(now => ({ environments: [...now.environments.filter(one => one !== kind), ...on ? [kind] : []] }))
   return html`<${Card} title=${words.what}>
-    ${KINDS.map(kind => html`<label key=${kind} class="choice"><input type="checkbox" disabled=${busy} checked=${gives.environments.includes(kind)} onChange=${() => toggle(kind)} />
+    ${KINDS.map(kind => html`<label key=${kind} class="choice"><input type="checkbox" checked=${gives.environments.includes(kind)} onChange=${event => allow(kind, event.target.checked)} />
       ${words.kinds[kind]}${broken(kind) && html` <small>${words.problem}</small>`}</label>`)}
-    <hr /><label class="choice"><input type="checkbox" disabled=${busy} checked=${gives.own_only} onChange=${() => change({ own_only: !gives.own_only })} />${words.own}</label>
+    <hr /><label class="choice"><input type="checkbox" checked=${gives.own_only} onChange=${event => change({ own_only: event.target.checked })} />${words.own}</label>
   <//>`
 }
 

@@ -1,6 +1,6 @@
 // Small things that several pages use.
 
-import { html, useCallback, useRef, useState } from './vendor/preact-htm.js'
+import { html, useCallback, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { texts } from './texts.js'
 
 /** Something that is under way at most once, and how it went: `[run, busy, error, done, forget]`. What works next makes an old refusal go away. */
@@ -64,9 +64,12 @@ export function standing(computer) {
 
 /** A button that asks once more before it does what cannot be undone. */
 export function Sure({ label, question, run, busy }) {
-  const [asking, ask] = useState(false)
-  if (!asking) return html`<button type="button" disabled=${busy} onClick=${() => ask(true)}>${label}</button>`
+  const [asking, ask] = useState(null)
+  const next = useRef(null)
+  // The button that had the keyboard is gone.
+  useLayoutEffect(() => { if (asking !== null) next.current?.focus() }, [asking])
+  if (!asking) return html`<button type="button" ref=${next} aria-disabled=${busy} onClick=${() => busy || ask(true)}>${label}</button>`
   return html`<span class="sure" role="group" aria-label=${question}><b>${question}</b>
     <button type="button" class="danger" disabled=${busy} onClick=${() => { ask(false); run() }}>${label}</button>
-    <button type="button" onClick=${() => ask(false)}>${texts.keep}</button></span>`
+    <button type="button" ref=${next} onClick=${() => ask(false)}>${texts.keep}</button></span>`
 }

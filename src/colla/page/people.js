@@ -39,7 +39,7 @@ function Matrix({ status, people }) {
           <td><${Link} computer=${computer} /></td>
           <td>${computer.cpus ? words.gives(computer.cpus, sizeText(computer.memory_bytes), sizeText(computer.disk_bytes)) : words.nothing}</td>
           ${services.map(service => html`<td class="what" key=${service.id}>${runs(service, computer)
-            ? html`<span class="mark-on" role="img" aria-label=${words.runs(service.name, computer.name)}></span>`
+            ? html`<span class="mark-on" data-name=${service.name} role="img" aria-label=${words.runs(service.name, computer.name)}></span>`
             : html`<span class="mark-off" aria-label=${words.notHere} role="img"></span>`}</td>`)}
         </tr>`)}
       </tbody>`

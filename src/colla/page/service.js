@@ -8,7 +8,7 @@ import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 const words = texts.service
 const REPLICAS_MAX = 64
 
-export function Service({ about, status, why, logs, secrets, look }) {
+export function Service({ about, status, why, logs, look }) {
   const service = status.services.find(one => one.name === about)
   if (!service) return html`<h1>${words.noSuch(about)}</h1><p><a class="button" href="#/">${texts.service.toHome}</a></p>`
   const places = [...new Set(service.locations.map(one => one.node_name))]
@@ -18,9 +18,9 @@ export function Service({ about, status, why, logs, secrets, look }) {
     : service.secrets_missing.length ? ['warn', words.waits]
     : ['bad', words.missing]
   return html`
-    <h1>${service.name} <em class=${mood}>${text}</em></h1>
+    <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${mood}>${text}</em></h1>
     <p class="buttons">${places.length > 0 && html`<a class="button first" href=${service.url} target="_blank" rel="noopener">${words.open}</a>`}</p>
-    <${Cures} ...${{ service, places, status, secrets, look }} />
+    <${Cures} ...${{ service, places, status, look }} />
     <div class="row">
       <div>
         ${service.active && html`<${Where} ...${{ service, places, why, look }} />`}
@@ -33,15 +33,15 @@ export function Service({ about, status, why, logs, secrets, look }) {
 function Where({ service, places, why, look }) {
   const [scale, busy, error] = useAction(replicas => ask('POST', `services/${name(service.name)}/scale`, { replicas }), look)
   const wanted = service.replicas_wanted
-  const lines = why instanceof Error ? [] : why.lines
+  const lines = !why || why instanceof Error ? [] : why.lines
   return html`<${Card} title=${words.where}>
     <${Failure} error=${error} />
     <ul class="places">${lines.map(line => html`
       <li key=${line.node} class=${line.verdict}><b>${line.node}</b><span>${words.verdicts[line.verdict] || ''}${reason(line)}</span></li>`)}</ul>
     <p class="stepper">
-      ${service.changeable && html`<button type="button" aria-label=${words.fewer} disabled=${busy || wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
+      ${service.changeable && html`<button type="button" aria-label=${words.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
       <span>${words.wanted(wanted)}</span>
-      ${service.changeable && html`<button type="button" aria-label=${words.more} disabled=${busy || wanted >= REPLICAS_MAX} onClick=${() => scale(wanted + 1)}>+</button>`}
+      ${service.changeable && html`<button type="button" aria-label=${words.more} aria-disabled=${busy} disabled=${wanted >= REPLICAS_MAX} onClick=${() => scale(wanted + 1)}>+</button>`}
     </p>
   <//>`
 }
@@ -53,7 +53,7 @@ function reason(line) {
 }
 
 /** What is missing, each with what helps. */
-function Cures({ service, places, status, secrets, look }) {
+function Cures({ service, places, status, look }) {
   const mine = status.node.contribution
   const path = `services/${name(service.name)}`
   const [act, busy, error] = useAction(work => work(), look)
@@ -65,7 +65,7 @@ function Cures({ service, places, status, secrets, look }) {
     <${Failure} error=${error} />
     ${service.forsaken && html`<b>${words.forsaken(service.owner)}</b>
       <button type="button" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/owner`, {}))}>${words.adopt}</button>`}
-    ${service.secrets_missing.length > 0 && html`<${Secrets} ...${{ service, secrets, look }} />`}
+    ${service.secrets_missing.length > 0 && html`<${Secrets} ...${{ service, look }} />`}
     ${lacking && html`<b>${words.lacks(places.length, service.replicas_wanted)}</b><div class="buttons">
       ${resting && html`<button type="button" disabled=${busy} onClick=${() => act(() => contribute({ paused: false, draining: false }))}>${words.resume}</button>`}
       ${!resting && !places.includes(status.node.name) && html`<a class="button" href="#/mine">${words.giveMore}</a>`}
@@ -93,13 +93,13 @@ function Secrets({ service, look }) {
 
 function Wrote({ logs }) {
   const end = useRef(null)
-  const lines = logs instanceof Error ? [] : logs
+  const lines = !logs || logs instanceof Error ? [] : logs
   const last = lines.at(-1)
   useEffect(() => { if (end.current) end.current.scrollTop = end.current.scrollHeight }, [last && `${last.replica}${last.number}`])
   return html`<${Card} title=${words.wrote}>
     ${logs instanceof Error && html`<${Failure} error=${logs} />`}
     ${lines.length === 0 ? html`<p class="soft">${words.silent}</p>`
-      : html`<pre ref=${end} tabindex="0" aria-label=${words.wrote}>${lines.map(line => html`<span class=${line.stream}><i>${moment(line.at_s, true)} ${line.node}</i> ${line.text}${'\n'}</span>`)}</pre>`}
+      : html`<pre role="region" ref=${end} tabindex="0" aria-label=${words.wrote}>${lines.map(line => html`<span class=${line.stream}><i>${moment(line.at_s, true)} ${line.node}</i> ${line.text}${'\n'}</span>`)}</pre>`}
   <//>`
 }
 

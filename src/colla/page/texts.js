@@ -1,10 +1,9 @@
 // Every word of the page, in one place, so that other languages can follow. No code but what grammar needs.
 
-const list = items => items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} and ${items.at(-1)}`
+const list = (items, and = 'and') => items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} ${and} ${items.at(-1)}`
 const NUMBERS = ['no', 'one', 'two', 'three', 'four', 'five', 'six', 'seven', 'eight', 'nine', 'ten', 'eleven', 'twelve']
 const count = (number, one, many = one + 's') => `${NUMBERS[number] || number} ${number === 1 ? one : many}`
 const first = text => text.charAt(0).toUpperCase() + text.slice(1)
-const seconds = s => s < 1.5 ? 'a second' : `${Math.round(s)} seconds`
 
 // What the group writes down of changes, in words for people.
 const words = [
@@ -32,7 +31,7 @@ export const texts = {
     secrets: 'A password or key is missing.',
     alone: ['Everything answers,', 'as long as this computer is on.'],
     safe: ['Everything answers.', 'Any one of these computers may go.'],
-    thin: names => ['Everything answers.', `Only ${list(names)} ${names.length === 1 ? 'hangs' : 'hang'} on a single computer.`],
+    thin: names => ['Everything answers.', `${first(names.length === 1 ? `${names[0]} depends` : `${count(names.length, 'thing')} depend`)} on one computer.`],
     lives: (services, computers, people) => `${first(list(services))} ${services.length === 1 ? 'lives' : 'live'} on ${count(computers, 'computer')} of ${people === 1 ? 'one person' : count(people, 'person', 'people')}.`,
     many: services => [...services.slice(0, 3), count(services.length - 3, 'more thing')],
     computers: (computers, people) => `${first(count(computers, 'computer'))} of ${people === 1 ? 'one person' : count(people, 'person', 'people')} ${computers === 1 ? 'is' : 'are'} here.`,
@@ -52,10 +51,24 @@ export const texts = {
   },
   what: {
     ask: 'What if it died now?',
-    back: 'Switch it on again',
+    back: 'Back to what is',
     dead: 'if it died now',
     takes: 'takes over',
+    mayTake: 'may take over',
     title: name => `If ${name} died now`,
+    nothing: 'Nothing runs there, so nothing would have to move.',
+    fate: ({ staying, takers, lacks, crowded }) => {
+      if (lacks === 'answer') return 'cannot be asked just now.'
+      const where = `on ${list([...takers].sort(), 'or')}${crowded ? ', unless the others take the room first' : ''}`
+      const why = {
+        room: 'No other computer can take it.',
+        files: 'This is the only copy that is here!',
+        secrets: 'No other computer has its passwords.',
+        master: 'No other computer may look after it.',
+      }[lacks]
+      if (staying.length) return `goes on answering from ${list(staying)}. ${why || (takers.length ? `A new copy starts ${where}.` : '')}`
+      return why ? `stops answering. ${why}` : takers.length ? `is away for a moment, then starts ${where}.` : 'is away until the copy that is starting answers.'
+    },
   },
   service: {
     open: 'Open it',
@@ -71,7 +84,7 @@ export const texts = {
     wanted: copies => `It should run on ${count(copies, 'computer')}.`,
     fewer: 'One computer fewer',
     more: 'One computer more',
-    lacks: (running, wanted) => `${first(count(wanted - running, 'computer'))} more would take it, if there were one with room.`,
+    lacks: (running, wanted) => `It should run on ${count(wanted, 'computer')}, and runs on ${running ? NUMBERS[running] || running : 'none'}.`,
     cures: 'What helps',
     resume: 'Let this computer work again',
     giveMore: 'Give more of this computer',
@@ -157,7 +170,7 @@ export const texts = {
     invite: 'Invite',
     friend: 'Somebody else',
     mine: 'Another computer of mine',
-    guest: 'Only to use things, not to bring any',
+    guest: 'A guest, who only uses things',
     make: 'Make an invitation',
     ready: 'Send this line. It lets one computer in.',
     code: 'The invitation as a picture for a telephone',

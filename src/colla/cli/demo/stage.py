@@ -205,6 +205,9 @@ class Stage:
         gives = self._gives()
         port = str(_free_port())
         self.gateway = f"127.0.0.1:{port}"
+        self.screen.line(
+            f"watch the computers die at http://localhost:{port}/ once {LAPTOP} has joined", "bold cyan"
+        )
         founder = self.computers[FOUNDER]
         await asyncio.gather(*(computer.switch_on() for computer in self.computers.values()))
         election = ("--election", self.election, "--member", "ana", "--computer", FOUNDER)
@@ -223,7 +226,7 @@ class Stage:
 
     async def _join_laptop(self, port: str) -> None:
         await self._join(self.laptop, FOUNDER, ("--give", "nothing", "--gateway-port", port))
-        self.screen.line(f"watch the computers die, in a browser: http://localhost:{port}/", "bold cyan")
+        self.screen.line(f"the page is there now: http://localhost:{port}/", "bold cyan")
 
     def _gives(self) -> tuple[str, ...]:
         if not bubblewrap.problem():

@@ -1,0 +1,278 @@
+"""Every page and every action in Chromium, against one real group of three. The last test ends that group."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+from book_club import CHROMIUM, LOOKS, PAGES, PEOPLE, SITES, Club, book_club, site
+from computers import deploy, everything, located, page
+from msgspec.structs import replace
+from patience import Patience, eventually
+from playwright.async_api import ConsoleMessage, Locator, Page
+
+from colla.model.contribution import Contribution
+
+AXE = Path(sys.prefix) / "axe.min.js"
+SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: false})).violations
+    .filter(one => ['serious', 'critical'].includes(one.impact)).map(one => [one.id, one.nodes.map(node => node.html)])"""
+REFUSED = re.compile(
+    r"Failed to load resource: .* status of (4\d\d|503) .*/api/(services/\w+/(why|logs\?.*)|dropped/[\w-]+|answer-line|leave)"
+)
+"""Chromium itself notes each refusal: those that the tests provoke, and of a question that crossed the end of its service."""
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def club(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Club]:
+    async with book_club(tmp_path_factory.mktemp("club")) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def tab(club: Club, request: pytest.FixtureRequest) -> AsyncIterator[Page]:
+    """Whatever a test does: no error on the console, no request to outside."""
+    errors: list[str] = []
+    asked: set[str | None] = set()
+
+    def logged(message: ConsoleMessage) -> None:
+        text = f"{message.text} {message.location['url']}"
+        # Who has left is refused, and then gone.
+        left = request.node.name.endswith("leaves") and text.startswith("Failed to load resource")
+        if message.type == "error" and not left and not REFUSED.fullmatch(text):
+            errors.append(text)
+
+    club.tab.on("console", logged)
+    club.tab.on("pageerror", lambda error: errors.append(str(error)))
+    club.tab.on("request", lambda one: asked.add(urlsplit(one.url).hostname))
+    await club.look(*LOOKS[0])
+    yield club.tab
+    assert not errors
+    assert asked == {"localhost"}
+
+
+def button(tab: Page, name: str) -> Locator:
+    return tab.get_by_role("button", name=name, exact=True)
+
+
+async def says(tab: Page, text: str) -> None:
+    await tab.get_by_text(text).first.wait_for()
+
+
+async def confirm(tab: Page, name: str) -> None:
+    """By keyboard, which the question puts on No."""
+    await tab.get_by_role("button", name=name, exact=True, disabled=False).press("Enter")
+    await tab.locator("button:focus", has_text="No").wait_for()
+    await tab.keyboard.press("Shift+Tab")
+    await tab.keyboard.press("Enter")
+
+
+async def gives(club: Club, holds: Callable[[Contribution], Any]) -> None:
+    async def probe() -> Any:
+        return holds((await club.computers["attic"].ask(lambda client: client.node())).contribution)
+
+    await eventually(probe, "the node gives what the page was told")
+
+
+async def answers(club: Club, service: str, text: str) -> None:
+    async def probe() -> bool:
+        return text in (await page(club.computers["attic"], service) or "")
+
+    await eventually(probe, f"{service} answers {text}")
+
+
+@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not there: `make axe` fetches it")
+async def test_everybody_can_read_every_page(club: Club, tab: Page) -> None:
+    found = []
+    for name, place in PAGES.items():
+        await club.visit(place)
+        if name == "home":
+            await button(
+                tab, f"{min(await located(club.computers['attic'], 'books'))}: What if it died now?"
+            ).click()
+            await tab.locator(".forecast").wait_for()
+        elif name == "people":
+            await button(tab, "Make an invitation").click()
+            await says(tab, "Open invitations")
+        await tab.emulate_media(reduced_motion="reduce")
+        await tab.evaluate(AXE.read_text("utf-8") + ";0")
+        for theme, width in LOOKS[1:]:
+            await club.look(theme, width)
+            found += [(name, theme, one) for one in await tab.evaluate(SERIOUS)]
+            assert await tab.evaluate("document.documentElement.scrollWidth") <= width, name
+    await tab.emulate_media(reduced_motion="no-preference")
+    assert not found
+
+
+@pytest.mark.slow
+async def test_invitations_are_made_copied_and_taken_back(club: Club, tab: Page) -> None:
+    await club.visit("")
+    await tab.get_by_role("link", name="Invite somebody").click()
+    await says(tab, "Three people, three computers.")
+    await tab.get_by_label("Another computer of mine").check()
+    await button(tab, "Make an invitation").click()
+    await tab.get_by_role("img", name="The invitation as a picture").wait_for()
+    await button(tab, "Copy").click()
+    await says(tab, "Copied")
+    assert (
+        await tab.evaluate("navigator.clipboard.readText()")
+        == await tab.locator(".invitation code").first.inner_text()
+    )
+    await tab.get_by_label("Paste it here").fill("no such line")
+    await button(tab, "Connect").click()
+    await tab.get_by_role("alert").wait_for()
+    line = tab.get_by_role("listitem").filter(has_text="For a computer of anna")
+    await line.get_by_role("button", name="Take back").click()
+    await line.wait_for(state="detached")
+    tickets = await club.computers["attic"].ask(lambda client: client.tickets())
+    assert [one.fate for one in tickets if one.member == "anna"] == ["revoked"]
+
+
+@pytest.mark.slow
+async def test_what_is_dropped_is_served_changed_and_removed(club: Club, tab: Page, tmp_path: Path) -> None:
+    await club.visit("")
+    await tab.get_by_role("link", name="Add something").click()
+    box = await tab.locator(".drop").bounding_box()
+    hand = await tab.context.new_cdp_session(tab)
+    held = {"items": [], "files": [str(site(tmp_path, "Notes"))], "dragOperationsMask": 1}
+    for step in ("dragEnter", "dragOver", "drop"):
+        await hand.send(
+            "Input.dispatchDragEvent", {"type": step, "x": box["x"] + 50, "y": box["y"] + 50, "data": held}
+        )
+    await button(tab, "Bring it").click()
+    await answers(club, "notes", "Notes")
+
+    await button(tab, "Add something else").click()
+    (tmp_path / "notes.html").write_text("one file")
+    for label, path in (("Choose a folder", "Notes"), ("Choose files", "notes.html")):
+        async with tab.expect_file_chooser() as choosing:
+            await button(tab, label).click()
+        await (await choosing.value).set_files(tmp_path / path)
+        await button(tab, "Something else" if path == "Notes" else "Bring it").click()
+    await button(tab, "Put it in the place of notes").click()
+    await tab.get_by_role("link", name="Look at it").click()
+    await answers(club, "notes", "one file")
+    assert (
+        urlsplit(await tab.get_by_role("link", name="Open it").get_attribute("href")).hostname
+        == "notes.localhost"
+    )
+
+    await confirm(tab, "Stop it")
+    await button(tab, "Start it").click()
+    await says(tab, "It answers, from")
+    await confirm(tab, "Remove it")
+    await says(tab, "There is nothing called notes")
+
+
+@pytest.mark.slow
+async def test_what_is_missing_has_a_cure(club: Club, tab: Page, tmp_path: Path) -> None:
+    attic = club.computers["attic"]
+    await club.visit("mine")
+    await button(tab, "Pause").click()
+    await says(tab, "attic rests.")
+    await club.visit("service/books")
+    await says(tab, "it is paused")
+    await button(tab, "One computer more").click()
+    await button(tab, "Two computers are enough").click()
+    await says(tab, "It should run on two computers.")
+    await button(tab, "One computer more").click()
+    await button(tab, "Let this computer work again").click()
+    await club.places("books", 3)
+    await button(tab, "One computer fewer").click()
+    await club.places("books", 2)
+
+    await deploy(
+        attic, site(tmp_path, "bot"), "bot", 1, environment="process", command=("true",), secrets=("TOKEN",)
+    )
+    await club.visit("service/bot")
+    await tab.get_by_label("TOKEN").fill("sesame")
+    await button(tab, "Save").click()
+    await says(tab, "its owner lets no programs of this kind run there")
+    assert not (await attic.ask(lambda client: client.service("bot"))).secrets_missing
+    await confirm(tab, "Remove it")
+    await says(tab, "There is nothing called bot")
+
+
+@pytest.mark.slow
+async def test_the_owner_decides_by_keyboard(club: Club, tab: Page) -> None:
+    attic = club.computers["attic"]
+    await club.visit("mine")
+    await tab.get_by_role("slider", name="Memory").focus()
+    for quarters in (3, 2):
+        await tab.keyboard.press("ArrowLeft")
+        await gives(club, lambda now, quarters=quarters: now.memory_bytes == quarters * 2**28)
+    await tab.get_by_role("slider", name="Processor").press("Home")
+    await tab.get_by_role("slider", name="Disk").press("ArrowRight")
+    await tab.get_by_label("Only what is mine").press("Space")
+    await tab.get_by_label("Web sites").press("Space")
+    await gives(
+        club, lambda now: (now.cpus, now.disk_bytes, now.own_only, now.environments) == (0.5, 2**31, True, ())
+    )
+    await button(tab, "Pause").press("Enter")
+    await says(tab, "attic rests.")
+    await tab.keyboard.press("Enter")
+    await gives(club, lambda now: not now.paused)
+    await attic.ask(lambda client: client.contribute(replace(everything(), cpus=0.0)))
+    await button(tab, "Give something").click()
+    await gives(club, lambda now: now.cpus)
+    await attic.ask(lambda client: client.contribute(everything()))
+
+
+async def test_what_happens_is_what_the_picture_had_said(club: Club, tab: Page) -> None:
+    attic, victim = club.computers["attic"], "kitchen-pi"
+
+    async def everywhere(*places: str) -> bool:
+        return all([set(await located(attic, name)) == set(places) for name in SITES])
+
+    # All runs on the two others, and this one has no room at first.
+    await attic.ask(lambda client: client.contribute(replace(everything(), paused=True)))
+    await eventually(lambda: everywhere("cellar", victim))
+    await club.visit("")
+    await button(tab, f"{victim}: What if it died now?").press("Enter")
+    await says(tab, "books goes on answering from cellar. No other computer can take it.")
+    await attic.ask(lambda client: client.contribute(everything()))
+    for name in SITES:
+        await says(tab, f"{name} goes on answering from cellar. A new copy starts on attic.")
+    here = tab.get_by_role("article", name="attic")
+    assert await here.locator(".coming").all_inner_texts() == [f"{name} takes over" for name in SITES]
+
+    patience, at_s = Patience(5.0), club.computers[victim].unplug()
+
+    async def came_true() -> bool:
+        assert patience.left_s() > 0
+        assert await page(attic, "books") == "books"
+        return await everywhere("attic", "cellar")
+
+    await eventually(came_true)
+    print(f"it came true after {time.monotonic() - at_s:.1f} s")
+    await says(tab, f"{victim} went dark.")
+    for name in SITES:
+        await here.get_by_role("link", name=name).wait_for()
+    await tab.locator(".forecast").wait_for(state="detached")
+
+
+@pytest.mark.slow
+async def test_what_is_left_behind_is_taken_over_and_the_last_one_leaves(club: Club, tab: Page) -> None:
+    attic = club.computers["attic"]
+    await attic.ask(lambda client: client.remove_member(PEOPLE["kitchen-pi"]))
+    await club.visit("service/recipes")
+    await button(tab, "Take it over").click()
+    await tab.get_by_role("definition").filter(has_text="anna").wait_for()
+    await club.visit("mine")
+    # Else it waits for a third computer to take what runs here.
+    await button(tab, "Pause").click()
+    await confirm(tab, "Leave the group")
+    await confirm(tab, "Leave all the same")
+    await says(tab, "This computer has left the group.")
