@@ -257,7 +257,7 @@ class Node:
                 self.runner.run(self.core, self.performer, self._restart_core, self._agents_failed),
                 name="runner",
             )
-            spawn(self.replicas.let_rest())
+            spawn(self.replicas.let_rest(self._on_call))
             spawn(self.programs.await_sandbox())
             spawn(self._meet_contacts())
             spawn(self._discover())
@@ -378,6 +378,13 @@ class Node:
         await self.replicas.emptied(LEAVE_WAIT_S)
 
     # -- what is to be done now and then --------------------------------------------------------------------
+
+    def _on_call(self, kind: str) -> bool:
+        """Whether a service of this kind runs only once: after a death people would wait for its environment to start here."""
+        services = self.core.catalogue.services()
+        return any(
+            one.active and one.replicas == 1 and one.specification.environment == kind for one in services
+        )
 
     async def _watch_addresses(self) -> None:
         while True:

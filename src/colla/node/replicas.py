@@ -349,21 +349,27 @@ class Replicas:
 
     # -- environments ---------------------------------------------------------------------------------------
 
-    async def let_rest(self) -> None:
-        """For ever: end the built-in programs that run nothing; the next replica begins them again."""
+    async def let_rest(self, on_call: Callable[[str], bool] = lambda kind: False) -> None:
+        """For ever: end the built-in programs that run nothing and are not `on_call`; the next replica begins them again."""
 
         def unneeded(kind: str) -> bool:
-            return not self._program(kind) and all(known.kind != kind for known in self._known.values())
+            return (
+                not self._program(kind)
+                and not on_call(kind)
+                and all(known.kind != kind for known in self._known.values())
+            )
 
         while True:
             idle = [kind for kind in self._keepers if unneeded(kind)]
             await asyncio.sleep(REST_AFTER_S)
-            for kind in idle:
+            for kind, client in list(self._clients.items()):
                 try:
-                    if kind in self._clients:
-                        await self._clients[kind].rest(partial(unneeded, kind))
+                    if on_call(kind):
+                        await self._wake(client)
+                    elif kind in idle:
+                        await client.rest(partial(unneeded, kind))
                 except CollaError as error:
-                    log.warning("the environment %s could not be laid to rest: %s", kind, error)
+                    log.warning("the environment %s could not be laid to rest or woken: %s", kind, error)
 
     async def _wake(self, client: EnvironmentClient) -> None:
         """Raises `CollaError` if it holds programs otherwise now than when the owner's rules were applied."""

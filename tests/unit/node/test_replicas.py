@@ -119,7 +119,8 @@ async def test_an_environment_rests_while_it_runs_nothing(
         environment="static",
     )
     replicas = Replicas(tmp_path / "run", store, told.append, lambda: False)
-    resting = asyncio.create_task(replicas.let_rest())
+    on_call: list[str] = []
+    resting = asyncio.create_task(replicas.let_rest(on_call.__contains__))
     try:
         await replicas.set_kinds(("static",))
         await eventually(replicas.kinds)
@@ -131,6 +132,10 @@ async def test_an_environment_rests_while_it_runs_nothing(
             await eventually(lambda one=replica: ReplicaReady(one) in told)
             assert len((await replicas.survey(SurveyReplicas(3))).replicas) == 1
             await replicas.stop(StopReplica(4, replica, 0.0))
+        await eventually(lambda: not find_by_argument(str(replicas.runtime_of("static"))), "it rests")
+        asleep = replicas.info("static")
+        on_call.append("static")
+        await eventually(lambda: replicas.info("static") != asleep, "it is woken")
         assert not [one for one in told if isinstance(one, EnvironmentsChanged)], "the group notices nothing"
     finally:
         resting.cancel()
