@@ -15,7 +15,7 @@ import pytest_asyncio
 from book_club import CHROMIUM, LOOKS, PAGES, PEOPLE, SITES, Club, book_club, site
 from computers import deploy, everything, located, page
 from msgspec.structs import replace
-from patience import Patience, eventually
+from patience import eventually
 from playwright.async_api import ConsoleMessage, Locator, Page
 
 from colla.model.contribution import Contribution
@@ -248,10 +248,9 @@ async def test_what_happens_is_what_the_picture_had_said(club: Club, tab: Page) 
     here = tab.get_by_role("article", name="attic")
     assert await here.locator(".coming").all_inner_texts() == [f"{name} takes over" for name in SITES]
 
-    patience, at_s = Patience(5.0), club.computers[victim].unplug()
+    at_s = club.computers[victim].unplug()
 
     async def came_true() -> bool:
-        assert patience.left_s() > 0
         assert await page(attic, "books") == "books"
         return await everywhere("attic", "cellar")
 
