@@ -26,7 +26,7 @@ import msgspec
 import reference_words as words
 import typer.main
 
-from colla.cli.app import EPILOG, app
+from colla.cli.app import EPILOG, program
 from colla.cli.command import EXIT_CODES, SHARED_PANEL
 from colla.client import deploying, types, wheels
 from colla.core.contract import bounds as config
@@ -153,7 +153,7 @@ def commands() -> Iterator[tuple[str, Any]]:
             else:
                 yield f"{prefix} {name}", each
 
-    yield from walk("colla", typer.main.get_command(app))
+    yield from walk("colla", typer.main.get_command(program()))
 
 
 def command_line() -> str:

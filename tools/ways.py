@@ -400,7 +400,7 @@ async def _deploy(recorder: Recorder, home: Path) -> Any:
     )
     node = await named(NODE).open(folder)
     running = asyncio.create_task(node.run())
-    program: Callable[..., int | None] = importlib.import_module(COMMAND).app
+    program: Callable[..., int | None] = importlib.import_module(COMMAND).program("deploy")
     line = ["deploy", str(site), "--replicas", "1", "--home", str(home / "home"), "--name"]
     failed: int | None = None
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -41,17 +42,17 @@ def main() -> None:
         sys.stdout.write(FIRST_HELP)
         return
     # What is not needed is not imported: a command shall begin at once.
-    from colla.cli.app import app
+    # What is imported stays to the end, so looking for garbage in it, now and at exit, is time lost.
+    gc.disable()
+    from colla.cli.app import program
 
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
     if not {"--help", "-h"}.isdisjoint(words):
         _import_help()
-    # typer would build the options of all commands to run one.
-    commands = [one for one in app.registered_commands if one.name in words[:1]]
-    groups = [one for one in app.registered_groups if one.name in words[:1]]
-    if commands or groups:
-        app.registered_commands, app.registered_groups = commands, groups
+    app = program(words[0] if words else "")
+    gc.freeze()
+    gc.enable()
     app(words, prog_name="colla")
 
 

@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from typing import Annotated
 
 import typer
 
 import colla
-from colla.cli import (
-    autostart,
-    communication,
-    computer,
-    doctor,
-    environment,
-    files,
-    members,
-    passes,
-    secret,
-    services,
-    up,
-    use,
-)
-from colla.cli.command import GROUP_PANEL, SHARE_PANEL, commands
+from colla.cli.command import GROUP_PANEL, commands
 
 HELP = """\
 Keep a group's services alive on the computers that its members own.
@@ -50,17 +37,21 @@ $ colla deploy ./site
 In a pipe, lists are lines with columns separated by tabs; --json answers in JSON. Errors stand on stderr.
 """
 
-app = typer.Typer(
-    help=HELP,
-    epilog=EPILOG,
-    no_args_is_help=True,
-    rich_markup_mode="rich",
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["--help", "-h"]},
-)
-group_app = commands("Found a group, or show this one.")
-
-object_app = commands("The group's files: put, get, list, and what more can be done with them.")
+MODULES = {
+    "members": "group invite members nodes status audit tickets revoke rename adopt delegate member node",
+    "services": "deploy services show activate deactivate runs-on scale eliminate rm logs stats why",
+    "secret": "secret",
+    "use": "dashboard open locate exec forward",
+    "passes": "pass",
+    "files": "object put get ls",
+    "communication": "send inbox events presence notices",
+    "up": "group join up demo",
+    "computer": "down log contribute drain pause resume leave connect",
+    "autostart": "autostart",
+    "environment": "environment",
+    "doctor": "doctor",
+}
+"""The modules of `cli` in the order of the help, and the commands that the `add` of each declares."""
 
 
 def _show_version(wanted: bool) -> None:
@@ -69,7 +60,6 @@ def _show_version(wanted: bool) -> None:
         raise typer.Exit
 
 
-@app.callback()
 def main(
     version: Annotated[
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
@@ -78,17 +68,28 @@ def main(
     """The options before the command."""
 
 
-app.add_typer(group_app, name="group", rich_help_panel=GROUP_PANEL)
-members.add(app, group_app)
-services.add(app)
-secret.add(app)
-use.add(app)
-passes.add(app)
-app.add_typer(object_app, name="object", rich_help_panel=SHARE_PANEL)
-files.add(app, object_app)
-communication.add(app)
-up.add(app, group_app)
-computer.add(app)
-autostart.add(app)
-environment.declare(app)
-doctor.add(app)
+def program(asked: str = "") -> typer.Typer:
+    """With only the command that is asked for, so that it begins at once; with all for any other word."""
+    app = typer.Typer(
+        help=HELP,
+        epilog=EPILOG,
+        no_args_is_help=True,
+        rich_markup_mode="rich",
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["--help", "-h"]},
+    )
+    app.callback()(main)
+    group_app = commands("Found a group, or show this one.")
+    app.add_typer(group_app, name="group", rich_help_panel=GROUP_PANEL)
+    needed = [name for name, words in MODULES.items() if asked in words.split()]
+    for name in needed or MODULES:
+        module = importlib.import_module(f"colla.cli.{name}")
+        if "group" in MODULES[name].split():
+            module.add(app, group_app)
+        else:
+            module.add(app)
+    if needed:
+        # typer would build the options of all commands to run one.
+        app.registered_commands = [one for one in app.registered_commands if one.name == asked]
+        app.registered_groups = [one for one in app.registered_groups if one.name == asked]
+    return app

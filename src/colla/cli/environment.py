@@ -26,7 +26,7 @@ NO_ENVIRONMENT = 2
 BAD_SAMPLE = 64
 
 
-async def add(here: Here, program: Program) -> None:
+async def attach(here: Here, program: Program) -> None:
     """Attach an execution environment to this computer, at any time.
 
     The program is tried, kept, and started with the node from now on; services of its kind may then run here.
@@ -134,12 +134,14 @@ def _row(report: EnvironmentReport) -> tuple[str, ...]:
     )
 
 
-def declare(app: typer.Typer) -> None:
+def add(app: typer.Typer) -> None:
     """Declare these commands."""
     group = commands("Execution environments: attach, show, let go, check.")
     app.add_typer(group, name="environment", rich_help_panel=COMPUTER_PANEL)
     example = "colla environment add node environment.mjs"
-    command(group, COMPUTER_PANEL, examples=(example, "colla environment add -- ./mine --verbose"))(add)
+    command(
+        group, COMPUTER_PANEL, examples=(example, "colla environment add -- ./mine --verbose"), name="add"
+    )(attach)
     command(group, COMPUTER_PANEL, examples=("colla environment list",), name="list")(show)
     command(group, COMPUTER_PANEL, examples=("colla environment remove node-functions",))(remove)
     command(

@@ -10,7 +10,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from colla.cli.command import SHARE_PANEL, Body, Here, YesOption, command
+from colla.cli.command import SHARE_PANEL, Body, Here, YesOption, command, commands
 from colla.cli.output import Bar, count_text, list_text, moment_text, short_id, size_text
 from colla.client.client import Client
 from colla.client.types import ObjectReport, PutAnswer, TransferReport, VersionReport
@@ -276,8 +276,10 @@ def _phase(report: TransferReport) -> str:
     return f"{report.name}: {report.phase}" if report.name else report.phase
 
 
-def add(app: typer.Typer, object_app: typer.Typer) -> None:
+def add(app: typer.Typer) -> None:
     """Declare these commands: the three that are used most stand at the top as well."""
+    object_app = commands("The group's files: put, get, list, and what more can be done with them.")
+    app.add_typer(object_app, name="object", rich_help_panel=SHARE_PANEL)
     shortcuts: tuple[tuple[Body, tuple[str, ...]], ...] = (
         (put, ("colla put holiday.mp4", "colla put photos/ albums/2026", "colla put contract.pdf --for ben")),
         (get, ("colla get holiday.mp4", "colla get albums/2026 ~/Pictures")),

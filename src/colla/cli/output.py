@@ -8,24 +8,26 @@ from others is cleaned here, in one place, and is never taken for markup.
 from __future__ import annotations
 
 import math
+import os
 import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
-from rich.console import Console
-from rich.text import Text
 
 from colla.client.types import ApiError
 from colla.model.errors import CollaError
 from colla.model.text import clean, clean_json
 
 if TYPE_CHECKING:
+    from rich.console import Console
     from rich.progress import Progress as RichProgress
     from rich.progress import TaskID
+    from rich.text import Text
 
 T = TypeVar("T")
 
@@ -48,20 +50,55 @@ STYLES = {
 """Words that have a colour where they fill a cell of a table."""
 
 
+def _text(*pieces: tuple[str, str]) -> Text:
+    from rich.text import Text
+
+    return Text.assemble(*((clean(text), style) for text, style in pieces))
+
+
+class _Stream:
+    """stdout or stderr. rich takes long to import, and a pipe needs none of it."""
+
+    def __init__(self, *, stderr: bool) -> None:
+        self._stderr = stderr
+        forced = "FORCE_COLOR" in os.environ or "TTY_COMPATIBLE" in os.environ
+        self.is_terminal = (forced or bool(self._file and self._file.isatty())) and self.console.is_terminal
+
+    @property
+    def _file(self) -> TextIO | None:
+        """None if the program was started with it closed."""
+        return sys.stderr if self._stderr else sys.stdout
+
+    @cached_property
+    def console(self) -> Console:
+        """For what is more than a line."""
+        from rich.console import Console
+
+        return Console(stderr=self._stderr, highlight=False, soft_wrap=True)
+
+    def line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
+        """Write texts, cleaned; on a terminal each in its style."""
+        if self.is_terminal:
+            self.console.print(_text(*pieces), end=end)
+        elif self._file:
+            self._file.write("".join(clean(text) for text, _ in pieces) + end)
+            self._file.flush()
+
+
 class Output:
     """See the module's docstring."""
 
     def __init__(self, *, json: bool = False) -> None:
         self.json = json
-        self._console = Console(highlight=False, soft_wrap=True)
-        self._errors = Console(stderr=True, highlight=False, soft_wrap=True)
-        self.terminal = self._console.is_terminal and not json
+        self._results = _Stream(stderr=False)
+        self._errors = _Stream(stderr=True)
+        self.terminal = self._results.is_terminal and not json
         self.watched = self._errors.is_terminal and not json
 
     @property
     def errors(self) -> Console:
         """The console of stderr, for what draws on it by itself: bars of progress."""
-        return self._errors
+        return self._errors.console
 
     def answer(self, value: Any) -> None:
         """The result for a program: JSON on stdout, one line."""
@@ -78,7 +115,7 @@ class Output:
     def say(self, text: str, style: str = "") -> None:
         """A line of the result, for people and pipes. Newlines in it are kept, everything else is cleaned."""
         for line in text.split("\n"):
-            self._console.print(Text(clean(line), style=style))
+            self._results.line((line, style))
 
     def write(self, text: str) -> None:
         """A piece of what a program elsewhere wrote, as it was, but for what a terminal would obey."""
@@ -94,11 +131,11 @@ class Output:
     def note(self, text: str, style: str = "") -> None:
         """Something on the way, on stderr; programs are not told."""
         if not self.json:
-            self._errors.print(Text(clean(text), style=style))
+            self._errors.line((text, style))
 
     def warn(self, text: str) -> None:
         """Something that the person should know, on stderr; also when a program reads the result."""
-        self._errors.print(Text.assemble(("warning: ", "yellow"), clean(text)))
+        self._errors.line(("warning: ", "yellow"), (text, ""))
 
     def fail(self, error: CollaError) -> None:
         """Why it did not work and what to do, on stderr."""
@@ -106,9 +143,9 @@ class Output:
             report = ApiError(error.code, error.message, error.hint)
             sys.stderr.write(clean_json(msgspec.json.encode(report).decode()) + "\n")
             return
-        self._errors.print(Text.assemble(("colla: ", "bold red"), clean(error.message)))
+        self._errors.line(("colla: ", "bold red"), (error.message, ""))
         if error.hint:
-            self._errors.print(Text("       " + clean(error.hint)))
+            self._errors.line(("       " + error.hint, ""))
 
     def rows(self, values: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[str]]) -> None:
         """What a command found: the values for a program, else a table with a row of each."""
@@ -131,9 +168,9 @@ class Output:
         for column in columns:
             table.add_column(column, overflow="fold")
         for row in rows:
-            table.add_row(*(Text(clean(cell), style=STYLES.get(cell, "")) for cell in row))
+            table.add_row(*(_text((cell, STYLES.get(cell, ""))) for cell in row))
         # Folding inside columns needs the terminal's width, which soft wrapping would ignore.
-        self._console.print(table, soft_wrap=False)
+        self._results.console.print(table, soft_wrap=False)
 
     def pairs(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Names and values, one per line."""
@@ -143,9 +180,7 @@ class Output:
             return
         width = max((len(name) for name, _ in shown), default=0)
         for name, value in shown:
-            self._console.print(
-                Text.assemble((name.ljust(width + 2), "bold"), (clean(value), STYLES.get(value, "")))
-            )
+            self._results.line((name.ljust(width + 2), "bold"), (value, STYLES.get(value, "")))
 
     @contextmanager
     def progress(self, text: str) -> Iterator[Progress]:
@@ -154,7 +189,7 @@ class Output:
             self.note(text)
             yield Progress(None)
             return
-        with self._errors.status(Text(clean(text))) as status:
+        with self.errors.status(_text((text, ""))) as status:
             yield Progress(status)
 
     @contextmanager
@@ -173,7 +208,7 @@ class Output:
             progress.TransferSpeedColumn(),
             progress.TimeRemainingColumn(),
         )
-        with progress.Progress(*columns, console=self._errors, transient=True) as shown:
+        with progress.Progress(*columns, console=self.errors, transient=True) as shown:
             yield Bar(shown, shown.add_task(clean(text), total=None))
 
     @property
@@ -195,7 +230,7 @@ class Output:
     def ask_text(self, question: str, default: str) -> str:
         """A question with a free answer; an empty one takes the default."""
         suffix = f" [{default}]" if default else ""
-        self._errors.print(Text(f"{question}{suffix}: "), end="")
+        self._errors.line((f"{question}{suffix}: ", ""), end="")
         sys.stderr.flush()
         reply = sys.stdin.readline()
         if not reply:
@@ -232,7 +267,7 @@ class Progress:
     def update(self, text: str) -> None:
         """Say something else; nothing in a pipe."""
         if self._status is not None:
-            self._status.update(Text(clean(text)))
+            self._status.update(_text((text, "")))
 
 
 # How values look to a person, and how a person writes them.

@@ -17,10 +17,11 @@ import pytest
 from aiohttp import web
 from typer.testing import CliRunner, Result
 
-from colla.cli.app import app
+from colla.cli.app import program
 from colla.client import types
 from colla.model.contribution import GIVES_NOTHING
 
+app = program()
 TOKEN = "the-token"
 Answer = Callable[[bytes], Any]
 
