@@ -125,7 +125,7 @@ async def test_only_whom_the_owner_names_gets_a_service(
     assert given == ["shop: home1 gave den, chosen by home1, the keys of PASSWORD"]
 
     await owner.ask(lambda client: client.contribute(replace(everything(), agents=(AgentKind.USER,))))
-    assert "carries a dispatcher" in await colla(owner, "deploy", str(folder))
+    assert "looks after services" in await colla(owner, "deploy", str(folder))
 
 
 async def test_one_lie_ends_no_service(tmp_path: Path, pair: tuple[Computer, Computer]) -> None:

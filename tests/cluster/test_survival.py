@@ -162,5 +162,5 @@ async def test_a_refusing_owner_is_obeyed_and_explained(pair: list[Computer], si
 
     await eventually(explained, "why tells of the owner's decision")
     status = await left.ask(lambda client: client.status())
-    assert any("1 of 2 replicas" in warning for warning in status.warnings)
+    assert any("1 of 2 copies" in warning for warning in status.warnings)
     assert (await right.ask(lambda client: client.node())).replicas == 0

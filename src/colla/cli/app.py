@@ -28,7 +28,7 @@ $ colla deploy ./site
 
 [bold]Exit codes[/bold]
 
-0 done · 1 refused or failed · 2 used wrongly · 3 no node runs on this computer · 4 what was named is not there
+0 done · 1 refused or failed · 2 used wrongly · 3 colla does not run on this computer · 4 what was named is not there
 
 5 did not happen in time · 130 interrupted
 

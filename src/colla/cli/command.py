@@ -83,9 +83,12 @@ SHARED: dict[str, tuple[object, object]] = {
 
 ServiceArgument = Annotated[str, typer.Argument(metavar="NAME", help="The service.")]
 WaitOption = Annotated[
-    bool, typer.Option("--wait/--no-wait", help="Wait until the replicas answer (the default) or not.")
+    bool, typer.Option("--wait/--no-wait", help="Wait until the copies answer (the default) or not.")
 ]
 TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="How many seconds to wait at most.")]
+VerboseOption = Annotated[
+    bool, typer.Option("--verbose", "-v", help="Show the inner workings too, in their own words.")
+]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
 

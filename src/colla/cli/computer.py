@@ -14,9 +14,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import COMPUTER_PANEL, Here, YesOption, command, until, wait_for_end
+from colla.cli.command import COMPUTER_PANEL, Here, VerboseOption, YesOption, command, until, wait_for_end
 from colla.cli.contributing import Gives, decide, describe, inspect_computer, tell_of_sandbox
-from colla.cli.output import count_text
+from colla.cli.output import copies_text, count_text
 from colla.cli.up import kill
 from colla.client.client import Client
 from colla.client.home import LEFT_FOLDER, LOG_NAME, PID_NAME, STOPPING, put_aside
@@ -38,17 +38,21 @@ async def down(
     here: Here,
     keep_replicas: Annotated[
         bool,
-        typer.Option("--keep-replicas", help="Let the replicas here run on; `colla up` finds them again."),
+        typer.Option(
+            "--keep-copies",
+            "--keep-replicas",
+            help="Let the copies here run on; `colla up` finds them again.",
+        ),
     ] = False,
 ) -> None:
-    """Stop this computer's node. It says goodbye, so that the group replaces its replicas at once.
+    """Switch colla off on this computer. It says goodbye, so that the group replaces its copies at once.
 
     Takes ten seconds at most, and says what it waits for; what hangs is killed.
     """
     folder, until_s = here.folder(), time.monotonic() + STOP_TIMEOUT_S
-    name = f"The node of {folder.name}"
+    name = f"colla for {folder.name}"
     silent = asyncio.get_running_loop().call_later(
-        ANSWER_SOON_S, here.out.note, "waiting for the node to answer"
+        ANSWER_SOON_S, here.out.note, "waiting for colla to answer"
     )
     with _passing_on(here), here.out.progress("saying goodbye"):
         try:
@@ -70,17 +74,17 @@ def _silent_node(folder: Path) -> int:
         return int((folder / PID_NAME).read_text())
     except (OSError, ValueError):
         hint = "Find it with `pgrep -af colla.node`, and kill it."
-        raise CollaError("timeout", "The node does not answer, and its process is not known.", hint) from None
+        raise CollaError("timeout", "colla does not answer, and its process is not known.", hint) from None
 
 
 async def _ended(here: Here, pid: int, timeout_s: float, *, keep_replicas: bool = False) -> None:
     if await wait_for_end(pid, timeout_s):
         return
-    here.out.warn("The node hangs, and is killed. Nothing that it has confirmed is lost.")
+    here.out.warn("colla hangs, and is killed. Nothing that it has confirmed is lost.")
     kill(here.folder(), pid, keep_replicas=keep_replicas)
     if not await wait_for_end(pid, KILL_TIMEOUT_S):
         hint = "It ends when the system lets it; `dmesg` tells of a disk that hangs."
-        raise CollaError("timeout", f"The node was killed, and is still there (process {pid}).", hint)
+        raise CollaError("timeout", f"colla was killed, and is still there (process {pid}).", hint)
 
 
 @contextmanager
@@ -114,10 +118,10 @@ async def log(
     lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="The newest so many.")] = 50,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
 ) -> None:
-    """Show what this computer's node wrote into its log. Works when it does not run, too."""
+    """Show what colla on this computer wrote into its log. Works when it does not run, too."""
     path = here.folder() / LOG_NAME
     if not path.exists():
-        raise CollaError("no_log", f"There is no log yet ({path}).", "`colla up` starts the node.")
+        raise CollaError("no_log", f"There is no log yet ({path}).", "`colla up` starts colla.")
     position, newest = _read_end(path, lines)
     _show_lines(here, newest)
     while follow:
@@ -157,7 +161,7 @@ def _read_from(path: Path, position: int) -> tuple[int, list[str]]:
     return position + len(whole), whole.decode("utf-8", "replace").splitlines()
 
 
-async def contribute(here: Here, gives: Gives) -> None:
+async def contribute(here: Here, gives: Gives, verbose: VerboseOption = False) -> None:
     """Show what this computer gives to the group, or change it: at once, and nobody can override it.
 
     A change holds at once: what may no longer run here stops, and the group starts it elsewhere.
@@ -168,7 +172,7 @@ async def contribute(here: Here, gives: Gives) -> None:
             if here.out.json:
                 here.out.answer(now)
             else:
-                here.out.pairs(describe(await _with_names(client, now)))
+                here.out.pairs(describe(await _with_names(client, now), here.out.plain(verbose)))
             return
         answer = await client.contribute(decide(gives, now, inspect_computer(here.home)))
         await tell_of_sandbox(here.out, client, answer.contribution)
@@ -176,9 +180,9 @@ async def contribute(here: Here, gives: Gives) -> None:
     if here.out.json:
         here.out.answer(answer)
         return
-    here.out.pairs(describe(shown))
+    here.out.pairs(describe(shown, here.out.plain(verbose)))
     if answer.replicas_left:
-        running = "1 replica runs" if answer.replicas_left == 1 else f"{answer.replicas_left} replicas run"
+        running = "1 copy runs" if answer.replicas_left == 1 else f"{answer.replicas_left} copies run"
         here.out.note(f"{running} here now; what may not stay moves or stops.")
 
 
@@ -191,13 +195,13 @@ async def _with_names(client: Client, gives: Contribution) -> Contribution:
 
 async def drain(
     here: Here,
-    undo: Annotated[bool, typer.Option("--undo", help="Take new replicas again.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Take new copies again.")] = False,
     wait: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until it is empty (the default).")
     ] = True,
     timeout: Annotated[float, typer.Option("--timeout", min=0.0, help="Seconds to wait.")] = DRAIN_TIMEOUT_S,
 ) -> None:
-    """Empty this computer: it takes no new replicas, and those that it has move to others first."""
+    """Empty this computer: it takes no new copies, and those that it has move to others first."""
     async with here.client() as client:
         answer = await _change(client, draining=not undo)
         if not undo and wait and answer.replicas_left:
@@ -208,11 +212,11 @@ async def drain(
         here.out.answer(answer)
         return
     if undo:
-        here.out.say("This computer takes replicas again.")
+        here.out.say("This computer takes copies again.")
     elif wait:
         here.out.say("This computer is empty. `colla drain --undo` opens it again.")
     else:
-        here.out.say(f"This computer empties itself: {count_text(answer.replicas_left, 'replica')} left.")
+        here.out.say(f"This computer empties itself: {copies_text(answer.replicas_left)} left.")
 
 
 async def _refuse_to_wait_in_vain(client: Client, replicas: int) -> None:
@@ -223,30 +227,30 @@ async def _refuse_to_wait_in_vain(client: Client, replicas: int) -> None:
             return
     raise CollaError(
         "nowhere_to_go",
-        f"{count_text(replicas, 'replica')} cannot move: no other computer that takes replicas is here.",
+        f"{copies_text(replicas)} cannot move: no other computer that takes copies is here.",
         "They run on here until one is; it takes no new ones. `colla pause` stops them, `colla drain --undo` ends this.",
     )
 
 
 async def _wait_until_empty(here: Here, client: Client, timeout_s: float) -> None:
-    with here.out.progress("replicas move to other computers") as progress:
+    with here.out.progress("copies move to other computers") as progress:
 
         async def left() -> int:
             replicas = (await client.node()).replicas
-            progress.update(f"replicas move to other computers: {replicas} left")
+            progress.update(f"copies move to other computers: {replicas} left")
             return replicas
 
         replicas = await until(left, lambda count: count == 0, timeout_s)
     if replicas:
         raise CollaError(
             "timeout",
-            f"{count_text(replicas, 'replica')} could not move: no other computer takes them now.",
+            f"{copies_text(replicas)} could not move: no other computer takes them now.",
             "They run on here until one does. `colla pause` stops them.",
         )
 
 
 async def pause(here: Here) -> None:
-    """Stop all replicas on this computer at once, and take none until `colla resume`."""
+    """Stop all copies on this computer at once, and take none until `colla resume`."""
     async with here.client() as client:
         answer = await _change(client, paused=True)
     here.out.result(
@@ -255,10 +259,10 @@ async def pause(here: Here) -> None:
 
 
 async def resume(here: Here) -> None:
-    """End a pause or a drain: this computer takes replicas again."""
+    """End a pause or a drain: this computer takes copies again."""
     async with here.client() as client:
         answer = await _change(client, paused=False, draining=False)
-    here.out.result(answer, "This computer takes replicas again.")
+    here.out.result(answer, "This computer takes copies again.")
 
 
 async def _change(client: Client, **changes: bool) -> ContributeAnswer:
@@ -268,9 +272,7 @@ async def _change(client: Client, **changes: bool) -> ContributeAnswer:
 
 async def leave(
     here: Here,
-    now: Annotated[
-        bool, typer.Option("--now", help="Do not wait until the replicas here have moved.")
-    ] = False,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait until the copies here have moved.")] = False,
     delete: Annotated[
         bool, typer.Option("--delete", help="Delete its keys and files instead of keeping them.")
     ] = False,
@@ -281,7 +283,7 @@ async def leave(
 ) -> None:
     """Leave the group with this computer, for good. Needs no other computer and nobody's consent.
 
-    Its replicas move to others first (unless --now), it says goodbye, the node stops, and its folder is put aside. Your other
+    Its copies move to others first (unless --now), it says goodbye, the node stops, and its folder is put aside. Your other
     computers stay; with the last one you leave the group, and your services stop unless somebody adopts them.
     """
     folder = here.folder()
@@ -292,7 +294,7 @@ async def leave(
             f"{node.name} leaves {node.group_name}: it stops, and its keys and files here are {fate}."
         )
         here.confirm("Leave?", yes)
-        with _passing_on(here), here.out.progress("replicas move to other computers, then goodbye"):
+        with _passing_on(here), here.out.progress("copies move to other computers, then goodbye"):
             await client.leave(now=now, anyway=anyway)
             await _ended(here, node.pid, STOP_TIMEOUT_S)
     kept = None
@@ -345,7 +347,7 @@ def add(app: typer.Typer) -> None:
     def declare(body: object, *examples: str) -> None:
         command(app, COMPUTER_PANEL, examples=examples)(body)  # type: ignore[arg-type]
 
-    declare(down, "colla down", "colla down --keep-replicas")
+    declare(down, "colla down", "colla down --keep-copies")
     declare(log, "colla log", "colla log -n 200 -f")
     declare(
         contribute,

@@ -20,7 +20,16 @@ import msgspec
 import typer
 
 from colla.cli.command import understood, until
-from colla.cli.output import GIB, Output, list_text, parse_pairs, parse_size, size_text
+from colla.cli.output import (
+    GIB,
+    Output,
+    agents_text,
+    cores_text,
+    list_text,
+    parse_pairs,
+    parse_size,
+    size_text,
+)
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
@@ -63,14 +72,14 @@ class Gives:
     ] = None
     cpus: Annotated[
         float | None,
-        typer.Option("--cpus", min=0.0, help="Cores for replicas, as 1.5.", rich_help_panel=PANEL),
+        typer.Option("--cpus", min=0.0, help="Cores for copies, as 1.5.", rich_help_panel=PANEL),
     ] = None
     memory: Annotated[
-        str | None, typer.Option("--memory", help="Memory for replicas, as 2GiB.", rich_help_panel=PANEL)
+        str | None, typer.Option("--memory", help="Memory for copies, as 2GiB.", rich_help_panel=PANEL)
     ] = None
     disk: Annotated[
         str | None,
-        typer.Option("--disk", help="Disk for objects and replicas, as 10GB.", rich_help_panel=PANEL),
+        typer.Option("--disk", help="Disk for files and copies, as 10GB.", rich_help_panel=PANEL),
     ] = None
     share: Annotated[
         int | None,
@@ -149,13 +158,15 @@ class Gives:
         bool | None,
         typer.Option(
             "--exec/--no-exec",
-            help="Let a service's owner, and administrators, run commands beside its replicas here.",
+            help="Let a service's owner, and administrators, run commands beside its copies here.",
             rich_help_panel=PANEL,
         ),
     ] = None
     replicas_max: Annotated[
         int | None,
-        typer.Option("--replicas-max", min=0, help="At most so many replicas.", rich_help_panel=PANEL),
+        typer.Option(
+            "--copies-max", "--replicas-max", min=0, help="At most so many copies.", rich_help_panel=PANEL
+        ),
     ] = None
     label: Annotated[
         list[str] | None,
@@ -274,7 +285,7 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
 def _refuse_more_than_there_is(gives: Gives, computer: Computer) -> None:
     """What a computer does not have would be promised to services that then starve."""
     for option, given, there_is, shown in (
-        ("--cpus", gives.cpus, computer.cpus, f"{computer.cpus} cores"),
+        ("--cpus", gives.cpus, computer.cpus, cores_text(computer.cpus)),
         (
             "--memory",
             _size(gives.memory, "--memory"),
@@ -411,11 +422,12 @@ def _isolation(text: str | None) -> str | None:
     return text
 
 
-def describe(contribution: Contribution) -> list[tuple[str, str]]:
-    """What a computer gives, as names and values."""
+def describe(contribution: Contribution, plain: bool = False) -> list[tuple[str, str]]:
+    """What a computer gives, as names and values; `plain`: in the words of people."""
     whose = "my own services" if contribution.own_only else list_text(contribution.members, "everybody")
+    agents = [str(agent) for agent in contribution.agents]
     return [
-        ("agents", list_text([str(agent) for agent in contribution.agents])),
+        ("does", agents_text(agents)) if plain else ("agents", list_text(agents)),
         ("cpus", f"{contribution.cpus:g}"),
         ("memory", size_text(contribution.memory_bytes)),
         ("disk", size_text(contribution.disk_bytes)),
@@ -427,7 +439,7 @@ def describe(contribution: Contribution) -> list[tuple[str, str]]:
         ("only with labels", list_text([f"{key}={value}" for key, value in contribution.only_labels], "any")),
         ("never with labels", list_text([f"{key}={value}" for key, value in contribution.denied_labels])),
         ("isolates strangers by", contribution.strangers or "anything"),
-        ("replicas at most", str(contribution.replicas_max)),
+        ("copies at most" if plain else "replicas at most", str(contribution.replicas_max)),
         ("labels", list_text([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", contribution.gateway or "for this computer only"),
         ("relay", contribution.relay or "no"),
@@ -463,7 +475,7 @@ def ask_contribution(out: Output, computer: Computer) -> Contribution:
         "What should this computer give to the group? You can change it at any time with `colla contribute`."
     )
     out.note(
-        f"  some     at most {full.cpus:g} of its {computer.cpus} cores, {size_text(full.memory_bytes)} of memory and "
+        f"  some     at most {full.cpus:g} of its {cores_text(computer.cpus)}, {size_text(full.memory_bytes)} of memory and "
         f"{size_text(full.disk_bytes)} of disk; what runs cannot see your files"
     )
     out.note("  choose   say how much of each")

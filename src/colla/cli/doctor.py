@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import typer
+from msgspec.structs import replace
 
-from colla.cli.command import COMPUTER_PANEL, Here, command
+from colla.cli.command import COMPUTER_PANEL, Here, VerboseOption, command
 from colla.cli.output import MIB, size_text
 from colla.client import bubblewrap
 from colla.client.client import Client
@@ -21,7 +22,7 @@ MEMORY_FREE_BYTES_MIN = 200 * MIB
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
-async def doctor(here: Here) -> None:
+async def doctor(here: Here, verbose: VerboseOption = False) -> None:
     """Look for what is wrong on this computer and with its connections. Exits with 1 if something is."""
     folder = here.folder()
     lines = [*inspect_here(folder)]
@@ -31,6 +32,10 @@ async def doctor(here: Here) -> None:
             lines += await client.doctor()
     except CollaError as error:
         lines.append(DoctorLine(PROBLEM, "node", error.message, error.hint))
+    if here.out.plain(verbose):
+        lines = [
+            replace(line, subject="colla") if line.subject in ("node", "agents") else line for line in lines
+        ]
     if here.out.json:
         here.out.answer(lines)
     else:

@@ -9,8 +9,18 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import GROUP_PANEL, SERVICES_PANEL, Here, YesOption, command, commands, understood
+from colla.cli.command import (
+    GROUP_PANEL,
+    SERVICES_PANEL,
+    Here,
+    VerboseOption,
+    YesOption,
+    command,
+    commands,
+    understood,
+)
 from colla.cli.output import (
+    agents_text,
     count_text,
     duration_text,
     list_text,
@@ -34,6 +44,7 @@ from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
 INSTALL_LINE = "# Install colla from a checkout of its source: its README says how."
+PRESENCE_WORDS = {"present": "here", "suspected": "silent", "absent": "away"}
 EXPIRY_S_MAX = 366 * 24 * 3600.0
 
 MemberArgument = Annotated[str, typer.Argument(help="The member's name, as `colla members` shows it.")]
@@ -175,25 +186,30 @@ def _member_row(member: MemberReport) -> tuple[str, ...]:
     return name, member.role, "yes" if member.present else "no", list_text(member.nodes)
 
 
-async def nodes(here: Here) -> None:
+async def nodes(here: Here, verbose: VerboseOption = False) -> None:
     """List the computers of the group: who is here, and what each gives."""
     async with here.client() as client:
         found = await client.computers()
-    columns = ("COMPUTER", "MEMBER", "IS", "SINCE", "AGENTS", "RUNS", "CPUS", "MEMORY", "DISK", "PATH")
-    here.out.rows(found, columns, _computer_row)
+    plain = here.out.plain(verbose)
+    does = "DOES" if plain else "AGENTS"
+    columns = ("COMPUTER", "MEMBER", "IS", "SINCE", does, "RUNS", "CPUS", "MEMORY", "DISK", "PATH")
+    here.out.rows(found, columns, lambda each: _computer_row(each, plain))
 
 
-def _computer_row(computer: ComputerReport) -> tuple[str, ...]:
+def _computer_row(computer: ComputerReport, plain: bool) -> tuple[str, ...]:
     name = f"{computer.name} (this one)" if computer.me else computer.name
+    agents = agents_text(computer.agents) if plain else list_text(computer.agents)
+    if len(computer.agents) == len(ALL_AGENTS):
+        agents = "all" if plain else "all five"
     way = computer.path
     if computer.rtt_ms:
         way = f"{way} {computer.rtt_ms:.0f} ms".strip()
     return (
         name,
         computer.member,
-        presence_text(computer),
+        presence_text(computer, plain),
         duration_text(max(0.0, time.time() - computer.since_s)) if computer.since_s else "–",
-        "all five" if len(computer.agents) == len(ALL_AGENTS) else list_text(computer.agents),
+        agents,
         list_text(computer.environments),
         f"{computer.cpus:g}",
         size_text(computer.memory_bytes),
@@ -202,14 +218,15 @@ def _computer_row(computer: ComputerReport) -> tuple[str, ...]:
     )
 
 
-def presence_text(computer: ComputerReport) -> str:
+def presence_text(computer: ComputerReport, plain: bool) -> str:
     """In a word: present, suspected, absent or left; for one that is here also paused or draining."""
+    word = PRESENCE_WORDS.get(computer.phase, computer.phase) if plain else computer.phase
     if computer.phase != "present":
-        return computer.phase
-    return "paused" if computer.paused else "draining" if computer.draining else computer.phase
+        return word
+    return "paused" if computer.paused else "draining" if computer.draining else word
 
 
-async def status(here: Here) -> None:
+async def status(here: Here, verbose: VerboseOption = False) -> None:
     """Show the group at a glance: computers, services, and what is missing. Exits with 1 if a service is down."""
     async with here.client() as client:
         report = await client.status()
@@ -217,17 +234,17 @@ async def status(here: Here) -> None:
     if here.out.json:
         here.out.answer(report)
     else:
-        _show_status(here, report)
+        _show_status(here, report, here.out.plain(verbose))
     if not report.node.joined:
         raise CollaError(
             "not_joined", report.node.join_problem or "The group has not admitted this computer yet."
         )
     if down:
         hint = f"`colla why {down[0]}` says why."
-        raise CollaError("service_down", f"No replica answers of: {list_text(down)}.", hint)
+        raise CollaError("service_down", f"No copy of {list_text(down)} answers.", hint)
 
 
-def _show_status(here: Here, report: StatusReport) -> None:
+def _show_status(here: Here, report: StatusReport, plain: bool) -> None:
     node = report.node
     present = sum(each.phase == "present" for each in report.computers)
     computers = count_text(sum(each.phase != "left" for each in report.computers), "computer")
@@ -236,13 +253,13 @@ def _show_status(here: Here, report: StatusReport) -> None:
     )
     here.out.table(
         ("COMPUTER", "MEMBER", "IS"),
-        [(each.name, each.member, presence_text(each)) for each in report.computers],
+        [(each.name, each.member, presence_text(each, plain)) for each in report.computers],
     )
     if report.services:
         if here.out.terminal:
             here.out.say("")
         here.out.table(
-            ("SERVICE", "IS", "REPLICAS", "URL"),
+            ("SERVICE", "IS", "COPIES", "URL"),
             [
                 (
                     each.name,
@@ -331,7 +348,7 @@ async def retire_node(
 
 
 async def audit(here: Here) -> None:
-    """List who was let in by whom, roles, removals, passes, commands run beside replicas, and keys of secrets that were given.
+    """List who was let in by whom, roles, removals, passes, commands run beside copies, and keys of secrets that were given.
 
     Who came and went is kept for good. Of commands and keys each computer keeps the last thousand of its own, with the
     commands' arguments; those of others are shown for as long as the group keeps their events.
@@ -382,7 +399,7 @@ async def rename_service(
 ) -> None:
     """Call a service otherwise: its address changes, and it stays the same service.
 
-    Its replicas start anew one after the other, as with a new version, since programs are told their service's name. Deploy it
+    Its copies start anew one after the other, as with a new version, since programs are told their service's name. Deploy it
     under its new name from now on: `colla deploy FOLDER --name NEW`.
     """
     async with here.client() as client:

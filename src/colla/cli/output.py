@@ -33,21 +33,25 @@ T = TypeVar("T")
 
 STYLES = {
     "present": "green",
+    "here": "green",
     "ok": "green",
     "runs": "green",
     "yes": "green",
     "active": "green",
     "suspected": "yellow",
+    "silent": "yellow",
     "warning": "yellow",
     "draining": "yellow",
     "paused": "yellow",
     "problem": "red",
     "refused": "red",
     "absent": "red",
+    "away": "red",
     "left": "dim",
     "inactive": "dim",
 }
 """Words that have a colour where they fill a cell of a table."""
+AGENT_WORDS = {"repository": "stores", "group": "lets in", "dispatcher": "repairs", "executor": "runs"}
 
 
 def _text(*pieces: tuple[str, str]) -> Text:
@@ -99,6 +103,10 @@ class Output:
     def errors(self) -> Console:
         """The console of stderr, for what draws on it by itself: bars of progress."""
         return self._errors.console
+
+    def plain(self, verbose: bool) -> bool:
+        """Whether tables speak the words of people. Pipes, which scripts read, and --verbose have those of the code."""
+        return self.terminal and not verbose
 
     def answer(self, value: Any) -> None:
         """The result for a program: JSON on stdout, one line."""
@@ -357,6 +365,21 @@ def short_id(text: str) -> str:
 def list_text(items: tuple[str, ...] | list[str], empty: str = "–") -> str:
     """`a, b, c`, or a dash."""
     return ", ".join(items) or empty
+
+
+def copies_text(count: int) -> str:
+    """`1 copy`, `3 copies`."""
+    return count_text(count, "copy", "copies")
+
+
+def cores_text(cores: float) -> str:
+    """`1 core`, `1.5 cores`."""
+    return "1 core" if cores == 1 else f"{cores:g} cores"
+
+
+def agents_text(agents: Iterable[str]) -> str:
+    """What a computer does for the group by these agents."""
+    return list_text([AGENT_WORDS[agent] for agent in agents if agent in AGENT_WORDS], "nothing")
 
 
 def count_text(count: int, one: str, many: str = "") -> str:

@@ -27,7 +27,7 @@ FILE_BYTES_MAX = 1 << 20
 
 ServiceArgument = Annotated[str, typer.Argument(metavar="SERVICE", help="The service.")]
 WaitOption = Annotated[
-    bool, typer.Option("--wait/--no-wait", help="Wait until replicas with it answer (the default) or not.")
+    bool, typer.Option("--wait/--no-wait", help="Wait until copies with it answer (the default) or not.")
 ]
 
 
@@ -51,7 +51,7 @@ async def set_(
     """Set secrets of a service: asked for on a terminal, else read from stdin, or from a file.
 
     Values are encrypted for your computers and for those that the group chooses to run the service; other members and
-    computers cannot read them. Replicas are replaced one after the other by ones with the new values.
+    computers cannot read them. Copies are replaced one after the other by ones with the new values.
     """
     values = read_values(names or [], file, env_file)
     async with here.client() as client:
@@ -92,7 +92,7 @@ async def rm(
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Take a secret away: replicas are replaced one after the other by ones without it."""
+    """Take a secret away: copies are replaced one after the other by ones without it."""
     async with here.client() as client:
         before = await _existing(client, service)
         written = await client.remove_secret(service, name)
@@ -186,20 +186,20 @@ async def _report(
     waits = report.active and not report.secrets_missing and wait_s is not None
     if waits and wait_s is not None:
         old = {each.replica for each in before.locations} if report.version != before.version else set()
-        with here.out.progress(f"{text}; waiting for replicas that have it") as progress:
+        with here.out.progress(f"{text}; waiting for copies that have it") as progress:
             report = await wait_for_replicas(
                 client,
                 written.name,
                 report.replicas_wanted,
                 wait_s,
                 lambda running: progress.update(
-                    f"{text}; {running} of {report.replicas_wanted} replicas have it"
+                    f"{text}; {running} of {report.replicas_wanted} copies have it"
                 ),
                 old,
             )
         if old.intersection(each.replica for each in report.locations) or not report.locations:
             here.out.warn(
-                f"Not all replicas are replaced yet: `colla why {written.name}`. The group goes on trying."
+                f"Not all copies are replaced yet: `colla why {written.name}`. The group goes on trying."
             )
     if here.out.json:
         here.out.answer(report)

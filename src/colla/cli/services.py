@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,16 +19,24 @@ from colla.cli.command import (
     Here,
     ServiceArgument,
     TimeoutOption,
+    VerboseOption,
     WaitOption,
     YesOption,
     command,
     understood,
     wait_for_replicas,
 )
-from colla.cli.output import Progress, count_text, list_text, parse_pairs, short_id, size_text
+from colla.cli.output import Progress, copies_text, count_text, list_text, parse_pairs, short_id, size_text
 from colla.cli.secret import read_values
 from colla.client.client import Client
-from colla.client.types import DeployRequest, PutAnswer, ServiceReport, WhyReport, WrittenAnswer
+from colla.client.types import (
+    DeployRequest,
+    PutAnswer,
+    ServiceReport,
+    WhyLineReport,
+    WhyReport,
+    WrittenAnswer,
+)
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
@@ -35,10 +44,21 @@ if TYPE_CHECKING:
     from colla.client.deploying import DeployPlan, Said
 
 ENGINES = ("podman", "docker")
+REASON_WORDS = {
+    "1 cores are": "1 core is",
+    "1 replicas": "1 copy",
+    "replicas": "copies",
+    "replica": "copy",
+    "its node": "its computer",
+    "its ballot": "who asked",
+    "the object": "the files",
+}
 NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 ReplicasOption = Annotated[
     int | None,
-    typer.Option("--replicas", "-r", min=1, max=REPLICAS_MAX, help="How many: 3, or as many as it has now."),
+    typer.Option(
+        "--copies", "--replicas", "-r", min=1, max=REPLICAS_MAX, help="How many: 3, or as many as it has now."
+    ),
 ]
 SecretsOption = Annotated[
     Path | None,
@@ -177,7 +197,7 @@ async def _deploy_compose(here: Here, client: Client, path: Path, said: Said, wa
 
     if said.name or said.environment or said.command or said.health_path or said.replicas:
         raise CollaError(
-            "bad_option", "A Compose file says name, command, health and replicas itself.", "Leave them out."
+            "bad_option", "A Compose file says name, command, health and copies itself.", "Leave them out."
         )
     services = read_compose(path, said)
     for note in describe(services):
@@ -241,11 +261,11 @@ def _say_deployed(
 ) -> None:
     what = "created" if written.created else "changed"
     here.out.note(
-        f"{written.name} is {what}: {size_text(stored.size_bytes)}, {count_text(stored.copies, 'copy', 'copies')} of "
+        f"{written.name} is {what}: {size_text(stored.size_bytes)}, {copies_text(stored.copies)} of "
         f"its files, known to {count_text(written.copies, 'computer')}."
     )
     if took_s is not None:
-        running = count_text(len(report.locations), "replica")
+        running = copies_text(len(report.locations))
         verb = "answers" if len(report.locations) == 1 else "answer"
         here.out.note(f"{running} {verb} after {took_s:.1f} s, on {_places(report)}.")
     if report.secrets_missing:
@@ -258,8 +278,8 @@ def _say_deployed(
 def _warn_of_no_dispatcher(here: Here, report: ServiceReport) -> None:
     if report.dispatcher_missing:
         here.out.warn(
-            f"No computer that is here and may run {report.name} carries a dispatcher: nothing starts or repairs it. "
-            f"Let one give it (`colla contribute`), or name others (`colla runs-on {report.name} MEMBER`)."
+            f"No computer that is here and may run {report.name} looks after services: nothing starts or repairs it. "
+            f"Let one do so (`colla contribute --give all`), or name others (`colla runs-on {report.name} MEMBER`)."
         )
 
 
@@ -281,7 +301,7 @@ async def _wait(
         wanted = 1  # Nothing is amiss in a group of one computer: the others start when more have joined.
 
     def show(running: int) -> None:
-        progress.update(f"{report.name}: {running} of {wanted} replicas answer")
+        progress.update(f"{report.name}: {running} of {copies_text(wanted)} answering")
 
     show(0)
     found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old)
@@ -289,12 +309,12 @@ async def _wait(
     if running == 0:
         raise CollaError(
             "timeout",
-            f"No replica of {report.name} answers after {wait_s:.0f} s.",
+            f"No copy of {report.name} answers after {wait_s:.0f} s.",
             f"`colla why {report.name}` and `colla logs {report.name}` say why. The group goes on trying.",
         )
     if running < wanted:
         here.out.warn(
-            f"{running} of {found.replicas_wanted} replicas of {report.name} answer. "
+            f"{running} of {found.replicas_wanted} copies of {report.name} answer. "
             f"`colla why {report.name}` says what is missing; the group goes on trying."
         )
     return found
@@ -306,7 +326,7 @@ async def services(here: Here) -> None:
         found = await client.services()
     here.out.rows(
         found,
-        ("SERVICE", "OWNER", "IS", "REPLICAS", "KIND", "VERSION", "SIZE", "URL"),
+        ("SERVICE", "OWNER", "IS", "COPIES", "KIND", "VERSION", "SIZE", "URL"),
         lambda each: (
             each.name,
             each.owner,
@@ -324,29 +344,33 @@ def _replicas_text(report: ServiceReport) -> str:
     return f"{len(report.locations)}/{report.replicas_wanted}" if report.active else "–"
 
 
-async def show(here: Here, name: ServiceArgument) -> None:
-    """Show one service: what it is, where its replicas run, who masters it."""
+async def show(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
+    """Show one service: what it is, and where its copies run."""
     async with here.client() as client:
         report = await client.service(name)
     if here.out.json:
         here.out.answer(report)
         return
+    plain, size = here.out.plain(verbose), size_text(report.object_bytes)
     here.out.pairs(
         (
             ("service", report.name),
-            ("id", report.id),
+            *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
             ("is", "active" if report.active else "inactive"),
             ("kind", report.specification.environment),
             ("version", str(report.version)),
-            ("object", f"{short_id(report.object)} ({size_text(report.object_bytes)})"),
+            ("size", size) if plain else ("object", f"{short_id(report.object)} ({size})"),
             ("public", "yes" if report.specification.public else "no"),
             ("domains", list_text(report.specification.domains)),
             *((("lacks secrets", list_text(report.secrets_missing)),) if report.secrets_missing else ()),
             ("may run it", _runs_on_text(report)),
-            ("master", report.master or "–"),
-            ("replicas", _replicas_text(report)),
-            *((f"on {each.node_name}", short_id(each.replica)) for each in report.locations),
+            *(() if plain else (("master", report.master or "–"),)),
+            ("copies" if plain else "replicas", _replicas_text(report)),
+            *(
+                (f"on {each.node_name}", "answers" if plain else short_id(each.replica))
+                for each in report.locations
+            ),
             ("url", report.url),
         )
     )
@@ -357,30 +381,32 @@ async def show(here: Here, name: ServiceArgument) -> None:
 async def activate(
     here: Here, name: ServiceArgument, wait: WaitOption = True, timeout: TimeoutOption = WAIT_S
 ) -> None:
-    """Activate a service: the group keeps its replicas running from now on."""
+    """Activate a service: the group keeps its copies running from now on."""
     async with here.client() as client:
         written = await client.activate(name)
         await _report_change(here, client, written, f"{written.name} is active", timeout if wait else None)
 
 
 async def deactivate(here: Here, name: ServiceArgument) -> None:
-    """Deactivate a service: its replicas stop, the service stays and can be activated again."""
+    """Deactivate a service: its copies stop, the service stays and can be activated again."""
     async with here.client() as client:
         written = await client.deactivate(name)
-    here.out.result(written, f"{written.name} is inactive; its replicas stop.")
+    here.out.result(written, f"{written.name} is inactive; its copies stop.")
 
 
 async def scale(
     here: Here,
     name: ServiceArgument,
-    replicas: Annotated[int, typer.Argument(min=1, max=REPLICAS_MAX, help="How many replicas.")],
+    replicas: Annotated[
+        int, typer.Argument(min=1, metavar="COPIES", max=REPLICAS_MAX, help="How many copies.")
+    ],
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Ask for another number of replicas."""
+    """Ask for another number of copies."""
     async with here.client() as client:
         written = await client.scale(name, replicas)
-        text = f"{written.name} shall have {count_text(replicas, 'replica')}"
+        text = f"{written.name} shall have {copies_text(replicas)}"
         await _report_change(here, client, written, text, timeout if wait else None)
 
 
@@ -402,7 +428,7 @@ async def _report_change(
 ) -> None:
     report = await client.service(written.name)
     if wait_s is not None and report.active:
-        with here.out.progress(f"{text}; waiting for its replicas") as progress:
+        with here.out.progress(f"{text}; waiting for its copies") as progress:
             report = await _wait(here, client, report, progress, wait_s, set())
     here.out.result(
         report,
@@ -411,7 +437,7 @@ async def _report_change(
 
 
 async def eliminate(here: Here, name: ServiceArgument, yes: YesOption = False) -> None:
-    """Remove a service for good: its replicas stop, what its program kept goes, and it cannot be brought back."""
+    """Remove a service for good: its copies stop, what its program kept goes, and it cannot be brought back."""
     async with here.client() as client:
         report = await client.service(name)
         question = f"Remove {report.name} of {report.owner} for good?"
@@ -426,9 +452,9 @@ async def logs(
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=1000, help="The newest so many.")] = 200,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on showing what is written.")] = False,
 ) -> None:
-    """Show what the service's replicas wrote, wherever they run, in the order of time.
+    """Show what the service's copies wrote, wherever they run, in the order of time.
 
-    Its owner and administrators see all of it, others what the replica on their own computer wrote.
+    Its owner and administrators see all of it, others what the copy on their own computer wrote.
     """
     seen = False
     async with here.client() as client:
@@ -444,17 +470,17 @@ async def logs(
             seen = True
         report = await client.service(name) if not seen else None
     if report is not None and not here.out.json:
-        runs = f"Its replicas run on {_places(report)}." if report.locations else "No replica runs."
+        runs = f"Its copies run on {_places(report)}." if report.locations else "No copy runs."
         here.out.note(f"Nothing was written. {runs}")
 
 
 async def stats(here: Here, name: ServiceArgument) -> None:
-    """Show what each replica of the service uses, wherever it runs."""
+    """Show what each copy of the service uses, wherever it runs."""
     async with here.client() as client:
         reports = await client.stats(name)
     here.out.rows(
         reports,
-        ("COMPUTER", "REPLICA", "CPU", "MEMORY", "PROCESSES"),
+        ("COMPUTER", "COPY", "CPU", "MEMORY", "PROCESSES"),
         lambda report: (
             report.node,
             short_id(report.replica),
@@ -465,24 +491,46 @@ async def stats(here: Here, name: ServiceArgument) -> None:
     )
 
 
-async def why(here: Here, name: ServiceArgument) -> None:
-    """Explain why the replicas run where they run, what is missing, and what happened."""
+async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
+    """Explain why the copies run where they run and what is missing; with --verbose, what happened."""
     async with here.client() as client:
         report = await client.why(name)
     if here.out.json:
         here.out.answer(report)
-        return
-    _show_why(here, report)
+    elif here.out.plain(verbose):
+        _show_why_plainly(here, report)
+    else:
+        _show_why(here, report)
+
+
+def _show_why_plainly(here: Here, report: WhyReport) -> None:
+    here.out.say(_running_text(report, copies_text(report.wanted)))
+    here.out.table(
+        ("COMPUTER", "VERDICT", "REASON"),
+        [(line.node, line.verdict, _plain_reason(line)) for line in report.lines],
+    )
+    if report.history:
+        here.out.say(f"`colla why {report.service} --verbose` tells what happened.", "dim")
+
+
+def _plain_reason(line: WhyLineReport) -> str:
+    """Reasons come from other computers, in the words of the code; that of a refusal begins with its code."""
+    reason = re.sub(r"^[a-z_]+: ", "", line.reason) if line.verdict == "refused" else line.reason
+    for inner, plain in REASON_WORDS.items():
+        reason = re.sub(rf"(?<!\S){inner}(?![\w-])", plain, reason)
+    return reason
+
+
+def _running_text(report: WhyReport, wanted: str) -> str:
+    missing = "" if report.running >= report.wanted else f"; {report.wanted - report.running} missing"
+    return f"{report.service}: {report.running} of {wanted} running{missing}."
 
 
 def _show_why(here: Here, report: WhyReport) -> None:
     out = here.out
     if out.terminal:
-        missing = "" if report.running >= report.wanted else f"; {report.wanted - report.running} missing"
-        out.say(
-            f"{report.service}: {report.running} of {count_text(report.wanted, 'replica')} running{missing}. "
-            f"Master: {report.master or 'none known'} (term {report.term})."
-        )
+        running = _running_text(report, count_text(report.wanted, "replica"))
+        out.say(f"{running} Master: {report.master or 'none known'} (term {report.term}).")
     out.table(
         ("COMPUTER", "VERDICT", "REASON", "SCORE"),
         [(line.node, line.verdict, line.reason, f"{line.score:.2f}") for line in report.lines],
@@ -502,7 +550,7 @@ def add(app: typer.Typer) -> None:
     declare(
         deploy,
         "colla deploy ./site",
-        "colla deploy ./shop --name shop --replicas 5 --env MODE=live",
+        "colla deploy ./shop --name shop --copies 5 --env MODE=live",
         "colla deploy . --command 'python3 app.py' --health /up",
         "colla deploy ./draft --inactive",
     )
@@ -518,4 +566,4 @@ def add(app: typer.Typer) -> None:
     declare(eliminate, "colla rm blog", name="rm", hidden=True)
     declare(logs, "colla logs shop -n 20", "colla logs shop --follow")
     declare(stats, "colla stats shop")
-    declare(why, "colla why blog")
+    declare(why, "colla why blog", "colla why blog --verbose")

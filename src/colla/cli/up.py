@@ -35,6 +35,7 @@ from colla.cli.contributing import (
     reasonable,
     tell_of_sandbox,
 )
+from colla.cli.output import cores_text
 from colla.cli.use import page_url, show_page
 from colla.client.client import Client
 from colla.client.home import LOG_NAME, groups
@@ -138,7 +139,8 @@ async def create(
     name: Annotated[str, typer.Argument(help="The group's name: small letters, digits, hyphens.")],
     gives: Gives,
     election: Annotated[
-        ElectionName, typer.Option("--election", help="How the master of a service is found. For good.")
+        ElectionName,
+        typer.Option("--election", help="How the computer that looks after a service is found. For good."),
     ] = ElectionName.HASHING,
     member: MemberOption = None,
     computer: ComputerOption = None,
@@ -146,10 +148,10 @@ async def create(
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     up: Annotated[
-        bool, typer.Option("--up/--no-up", help="Start this computer's node (the default).")
+        bool, typer.Option("--up/--no-up", help="Start colla on this computer (the default).")
     ] = True,
 ) -> None:
-    """Found a group on this computer, and start its node.
+    """Found a group on this computer, and start colla for it.
 
     Asks what this computer should give. It proposes, and takes where nobody can answer, what is reasonable: all five agents, half its cores, a quarter of its memory,
     10 GB of disk, web sites and contained programs.
@@ -174,7 +176,7 @@ async def create(
         _say_ready(here, folder, None, contribution)
         return
     try:
-        with here.out.progress(f"starting the first node of {name}"):
+        with here.out.progress(f"starting colla for {name}"):
             node = await start_in_background(folder)
     except BaseException:
         # Nobody else knows of this group yet.
@@ -201,7 +203,7 @@ async def join(
     timeout: Annotated[float, typer.Option("--timeout", min=1.0, help="Seconds to wait.")] = JOIN_TIMEOUT_S,
     introducer: IntroducerOption = None,
 ) -> None:
-    """Join a group with a ticket, and start this computer's node.
+    """Join a group with a ticket, and start colla on this computer.
 
     The ticket is read from stdin, or asked for: an argument could be seen by every user of this computer.
     Asks what this computer should give; where nobody can answer it gives nothing until you say `colla contribute`.
@@ -330,7 +332,7 @@ def _say_ready(here: Here, folder: Path, node: NodeReport | None, contribution: 
         out.answer(node if node is not None else {"folder": str(folder)})
         return
     if node is None:
-        out.say(f"The group {folder.name} is founded in {folder}. `colla up` starts its first node.")
+        out.say(f"The group {folder.name} is founded in {folder}. `colla up` starts it.")
         return
     out.say(f"{node.member_name} is in {node.group_name} with the computer {node.name}, which is up.")
     gives = dict(describe(contribution))
@@ -338,7 +340,7 @@ def _say_ready(here: Here, folder: Path, node: NodeReport | None, contribution: 
         out.note("It gives nothing. `colla contribute` changes that at any time.")
     else:
         out.note(
-            f"It gives {gives['cpus']} cores, {gives['memory']} memory, {gives['disk']} disk, and runs "
+            f"It gives {cores_text(contribution.cpus)}, {gives['memory']} memory, {gives['disk']} disk, and runs "
             f"{gives['environments']}. `colla contribute` changes that at any time."
         )
     out.note(f"See the group at {page_url(node.gateway)} (colla dashboard). Next: colla invite, colla deploy")
@@ -350,10 +352,10 @@ async def up(
     quiet: Annotated[bool, typer.Option("--quiet", help="Write the log into its file only.")] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log details as well.")] = False,
 ) -> None:
-    """Start this computer's node. It stays in the foreground and says goodbye on Ctrl-C, unless --background.
+    """Start colla on this computer. It stays in the foreground and says goodbye on Ctrl-C, unless --background.
 
-    Replicas that ran on while it was down are found again. With --background and without --group the nodes of all groups of
-    this computer are started.
+    Copies that ran on while it was down are found again. With --background and without --group it starts for all groups of
+    this computer.
     """
     if background:
         await _start_all(here)
@@ -374,7 +376,7 @@ async def _start_all(here: Here) -> None:
         await _refuse_second(wanted[0])
     nodes = []
     for folder in stopped:
-        with here.out.progress(f"starting the node of {folder.name}"):
+        with here.out.progress(f"starting colla for {folder.name}"):
             nodes.append(await start_in_background(folder))
     if here.out.json:
         here.out.answer(nodes[0] if len(wanted) == 1 else nodes)
@@ -392,7 +394,7 @@ async def _refuse_second(folder: Path) -> None:
             raise
         return
     hint = "`colla status` asks it; `colla down` stops it."
-    raise CollaError("already_running", f"The node of {folder.name} runs already (process {pid}).", hint)
+    raise CollaError("already_running", f"colla for {folder.name} runs already (process {pid}).", hint)
 
 
 async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) -> NodeReport:
@@ -424,7 +426,7 @@ async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) 
     if process.poll() is None:
         _end(process)
         raise CollaError(
-            "timeout", f"The node did not answer within {timeout_s:.0f} s.", f"Look at {folder / LOG_NAME}"
+            "timeout", f"colla did not answer within {timeout_s:.0f} s.", f"Look at {folder / LOG_NAME}"
         )
     raise _start_error(errors, process.returncode)
 
@@ -463,7 +465,7 @@ def _start_error(errors: Path, code: int) -> CollaError:
     except msgspec.DecodeError:
         return CollaError(
             "start_failed",
-            f"The node ended with {code}: {last[-ERROR_CHARACTERS_MAX:]}",
+            f"colla ended with {code}: {last[-ERROR_CHARACTERS_MAX:]}",
             "`colla up --verbose` shows all that it says.",
         )
     return CollaError(said.code, said.message[:ERROR_CHARACTERS_MAX], said.hint)

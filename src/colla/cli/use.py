@@ -147,7 +147,7 @@ async def _loopback_url(client: Client, name: str) -> str:
 
 
 async def locate(here: Here, name: ServiceArgument) -> None:
-    """Show where a service's replicas run and how they are reached from here."""
+    """Show where a service's copies run and how they are reached from here."""
     async with here.client() as client:
         report = await client.service(name)
         computers = {each.node: each for each in await client.computers()}
@@ -159,10 +159,10 @@ async def locate(here: Here, name: ServiceArgument) -> None:
         raise CollaError("inactive", f"{report.name} is not active.", f"Its owner can: colla activate {name}")
     if not located.replicas:
         raise CollaError(
-            "service_down", f"No replica of {report.name} answers.", f"`colla why {name}` says why."
+            "service_down", f"No copy of {report.name} answers.", f"`colla why {name}` says why."
         )
     here.out.table(
-        ("COMPUTER", "REPLICA", "REACHED"),
+        ("COMPUTER", "COPY", "REACHED"),
         [(each.node_name, short_id(each.replica), _way(each)) for each in located.replicas],
     )
     here.out.note(f"All of them: {report.url}")
@@ -190,7 +190,7 @@ async def forward(
     name: ServiceArgument,
     port: Annotated[int, typer.Argument(min=0, max=65535, help="The local port; 0 takes a free one.")] = 0,
 ) -> None:
-    """Open a local port that leads to a live replica, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `raw = true`."""
+    """Open a local port that leads to a live copy, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `raw = true`."""
     async with here.client() as client:
         answer = await client.forward(name, port)
         try:
@@ -214,12 +214,12 @@ async def execute(
     words: Annotated[
         list[str], typer.Argument(metavar="COMMAND", help="After `--`: the command, as in -- ls -l.")
     ],
-    on: Annotated[str, typer.Option("--on", help="On this computer; else on any that runs a replica.")] = "",
+    on: Annotated[str, typer.Option("--on", help="On this computer; else on any that runs a copy.")] = "",
     timeout: Annotated[
         float, typer.Option("--timeout", min=0.1, max=3600, help="Seconds it may take.")
     ] = 60.0,
 ) -> None:
-    """Run a command beside a replica of the service, as isolated as that, where the computer's owner allows it.
+    """Run a command beside a copy of the service, as isolated as that, where the computer's owner allows it.
 
     It has the program's variables and files, and no input. Ctrl-C ends it. The exit code is the command's.
     """

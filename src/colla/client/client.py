@@ -77,7 +77,7 @@ class Client:
                 raw = b"".join([piece async for piece in self._ask(method, path, body, query)])
         except TimeoutError:
             raise CollaError(
-                "timeout", "The node did not answer in time.", "Look at its log with `colla log`."
+                "timeout", "colla did not answer in time.", "Look at its log with `colla log`."
             ) from None
         return msgspec.json.decode(raw, type=kind)
 
@@ -625,7 +625,7 @@ def _absolute(path: Path) -> str:
 
 def _not_running() -> CollaError:
     return CollaError(
-        "not_running", "No node of this group runs on this computer.", "Start it with `colla up`."
+        "not_running", "colla does not run for this group on this computer.", "Start it with `colla up`."
     )
 
 

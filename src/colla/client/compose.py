@@ -44,7 +44,7 @@ NOT_TAKEN: Final = "nothing is taken from your shell or an .env"
 OWN_KEY: Final = "x-colla"
 TOP_NOTES: Final = {
     "networks": "services have no network between them, but reach those that they name in `x-colla: {uses: [NAME]}`",
-    "volumes": "nothing is mounted: what a replica writes vanishes with it",
+    "volumes": "nothing is mounted: what a copy writes vanishes with it",
     "name": "each service has a name of its own in the group",
     "version": "it means nothing any more",
 }
@@ -300,8 +300,8 @@ HANDLED: Final = frozenset(
     ]
 )
 ANYWAY: Final = {
-    "container_name": "each replica has a name of its own",
-    "restart": "a replica that ends is always started again",
+    "container_name": "each copy has a name of its own",
+    "restart": "a copy that ends is always started again",
     "read_only": "the root of a container is always read-only",
     "cap_drop": "a container never has any capability",
     "security_opt": "a container never gains privileges",
@@ -314,7 +314,7 @@ ANYWAY: Final = {
 }
 """Keys that change nothing here, and why."""
 REFUSED: Final = {
-    "volumes": "a replica keeps nothing: its files vanish with it. Use the group's objects, or a database outside",
+    "volumes": "a copy keeps nothing: its files vanish with it. Use the group's objects, or a database outside",
     "networks": "services have no network between them: name those that it needs in `x-colla: {uses: [NAME]}`",
     "env_file": "write its variables under `environment`, and secrets with `colla secret set`",
 }
@@ -604,7 +604,7 @@ class _Service:
             failures_max = default.failures_max
         if START_INTERVAL in check:
             self.notes.append(
-                f"{self._name}.healthcheck.{START_INTERVAL}: a replica that is not ready yet is checked often anyway"
+                f"{self._name}.healthcheck.{START_INTERVAL}: a copy that is not ready yet is checked often anyway"
             )
         path = self._path_asked(words, port)
         if path:

@@ -134,7 +134,7 @@ def _is_database(path: Path) -> bool:
 
 MODULE_SUFFIX = ".wasm"
 LOST = (
-    "What a replica writes there is lost: its files vanish with it, and each replica has its own. What must last goes into the"
+    "What a copy writes there is lost: its files vanish with it, and each copy has its own. What must last goes into the"
     " service's named objects, or into a database outside of the group."
 )
 
@@ -250,7 +250,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     replicas: int
     activate: bool
     replicas_said: bool = False
-    """Whether the caller or the folder asks for a number of replicas."""
+    """Whether the caller or the folder asks for a number of copies."""
     warnings: tuple[str, ...] = ()
     packages: PackagesWanted | None = None
     """The Python packages that have to travel with it."""
@@ -288,7 +288,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     replicas = REPLICAS_DEFAULT if asked is None else asked
     if not 1 <= replicas <= REPLICAS_MAX:
         raise CollaError(
-            "bad_replicas", f"{replicas} is no number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
+            "bad_replicas", f"{replicas} is no number of copies.", f"Choose 1 to {REPLICAS_MAX}."
         )
     health = msgspec.convert(settings.health, HealthCheck, from_attributes=True)
     if said.health_path is not None:

@@ -29,8 +29,8 @@ DISK_HINT = "A disk that does this again should be replaced."
 DISK_FULL = DoctorLine(
     "problem",
     "disk",
-    f"{full_disk().message} Its node only reads: it finds services, and changes and starts nothing.",
-    "Free some space: the node notices that by itself.",
+    f"{full_disk().message} colla only reads: it finds services, and changes and starts nothing.",
+    "Free some space: colla notices that by itself.",
 )
 
 
@@ -38,7 +38,7 @@ def findings(core: Core) -> list[DoctorLine]:
     """What the agents know to be wrong now."""
     lines = [DISK_FULL] if core.own.disk_full else []
     for node in filter(core.setting.disk_full, core.setting.others()):
-        text = f"The disk of {core.node_name(node)} is full: it starts no replicas."
+        text = f"The disk of {core.node_name(node)} is full: it starts no copies."
         lines.append(DoctorLine("warning", "disk", text, "Ask its owner to free some space."))
     lines += [DoctorLine("problem", "key", text, TWICE_HINT) for text in core.presence.twins.twice(now())]
     for node, text in core.clocks.wrong(now()).items():
@@ -95,6 +95,8 @@ class Damages:
                 hint = f"It is fetched from whoever has it, where it is needed here. {DISK_HINT}"
                 lines.append(DoctorLine("problem", "damage", f"{text} and is missing.", hint))
         for object_id in self._served:
-            text = f"The files of {core.repository.called(object_id)} had changed; its replica here was replaced."
+            text = (
+                f"The files of {core.repository.called(object_id)} had changed; its copy here was replaced."
+            )
             lines.append(DoctorLine("warning", "damage", text, DISK_HINT))
         return lines

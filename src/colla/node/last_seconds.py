@@ -61,7 +61,7 @@ def end_process_soon(folder: Path) -> None:
     """End this process after `PROCESS_BY_S`, if it is still there."""
 
     def last_words() -> None:
-        log.warning("%ssomething hangs, the disk perhaps; the node ends without it", STOPPING)
+        log.warning("%ssomething hangs, the disk perhaps; colla ends without it", STOPPING)
         with suppress(OSError):
             (folder / PID_NAME).unlink()
 

@@ -44,7 +44,7 @@ def test_deploy_waits_for_all_replicas(colla: Colla, prepared: Any, samples: Any
     )
     result = colla("deploy", site, "--name", "blog", "--env", "A=1", "--public", "--domain", "x.org")
     assert result.exit_code == 0 and result.stdout == "http://blog.localhost:8642/\n"
-    assert "3 replicas answer after" in result.stderr and "on aa, bb, cc" in result.stderr
+    assert "3 copies answer after" in result.stderr and "on aa, bb, cc" in result.stderr
     assert [body["path"] for body in prepared.bodies("POST objects")] == [str(site)]
     (body,) = prepared.bodies("POST services")
     assert (
@@ -87,7 +87,7 @@ def test_fewer_replicas_than_wanted_are_told(
     monkeypatch.setattr(command, "SETTLED_S", 0.0)
     prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", "aa"))
     result = colla("deploy", site, "--name", "blog")
-    assert result.exit_code == 0 and "1 of 3 replicas of blog answer" in result.stderr
+    assert result.exit_code == 0 and "1 of 3 copies of blog answer" in result.stderr
 
 
 def test_no_replica_at_all_is_too_late(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
@@ -120,7 +120,7 @@ def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) ->
         node.answer(f"POST services/blog/{verb}", types.WrittenAnswer("11" * 16, "blog", 2))
     node.answer("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
     result = colla("scale", "blog", 3)
-    assert result.stdout == "blog shall have 3 replicas; it runs on aa, bb, cc.\n"
+    assert result.stdout == "blog shall have 3 copies; it runs on aa, bb, cc.\n"
     assert node.bodies("POST services/blog/scale") == [{"replicas": 3}]
     assert "blog is active" in colla("activate", "blog").stdout
     assert json.loads(colla("deactivate", "blog", "--json").stdout)["name"] == "blog"
@@ -168,7 +168,7 @@ def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> 
     result = colla(
         "contribute", "--cpus", "0.5", "--for", "ana", "--for", "nobody\x1b[31m", "--label", "site=home"
     )
-    assert result.exit_code == 0 and "2 replicas run here now" in result.stderr
+    assert result.exit_code == 0 and "2 copies run here now" in result.stderr
     assert "runs services of\tana" in result.stdout
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]
@@ -188,11 +188,11 @@ def test_drain_waits_until_the_computer_is_empty(colla: Colla, node: Any, sample
     assert node.bodies("POST contribute")[0]["contribution"]["draining"] is True
     node.answer("GET node", full)
     result = colla("drain", "--timeout", "0")
-    assert result.exit_code == 5 and "2 replicas could not move" in result.stderr
+    assert result.exit_code == 5 and "2 copies could not move" in result.stderr
     alone = tuple(msgspec.structs.replace(each, phase="absent") for each in samples.computers if not each.me)
     node.answer("GET nodes", alone)
     result = colla("drain")
-    assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
+    assert result.exit_code == 1 and "2 copies cannot move" in result.stderr
     assert colla("drain", "--undo").exit_code == 0
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 

@@ -86,3 +86,4 @@ def test_counts_are_words() -> None:
     assert output.count_text(1, "copy", "copies") == "1 copy"
     assert output.count_text(0, "copy", "copies") == "0 copies"
     assert output.count_text(2, "replica") == "2 replicas"
+    assert [output.cores_text(cores) for cores in (1.0, 1.5)] == ["1 core", "1.5 cores"]

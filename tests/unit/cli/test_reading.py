@@ -48,7 +48,7 @@ def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> 
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
     gone = msgspec.structs.replace(samples.computers[2], name="sold", phase="left")
     computers = (*samples.computers, gone)
-    report = types.StatusReport(samples.node, computers, services, ("blog: 1 of 3 replicas run",))
+    report = types.StatusReport(samples.node, computers, services, ("blog: 1 of 3 copies answer",))
     node.answer("GET status", report)
     result = colla("status")
     assert (
@@ -68,7 +68,7 @@ def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
     result = colla("status")
     assert (
         result.exit_code == 1
-        and "No replica answers of: blog" in result.stderr
+        and "No copy of blog answers" in result.stderr
         and "colla why blog" in result.stderr
     )
     result = colla("status", "--json")
@@ -85,8 +85,37 @@ def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
         "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
     )
     assert colla("why", "blog").stdout == "vps\truns\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
-    shown = colla("why", "blog", terminal=True).stdout
+    shown = colla("why", "blog", "--verbose", terminal=True).stdout
     assert "1 of 2 replicas running; 1 missing" in shown and "12:00 vps took over" in shown
+
+
+@pytest.mark.parametrize(
+    ("line", "plain", "inner"),
+    [
+        ("status", "away", "absent"),
+        ("nodes", "here", "executor"),
+        ("show blog", "copies", "master"),
+        ("why blog", "the owner allows 1 copy, all", "replicas_max"),
+        ("contribute", "copies at most", "agents"),
+        ("doctor", "It runs", "node"),
+    ],
+)
+def test_people_read_their_own_words_and_the_rest_when_they_ask(
+    colla: Colla, node: Any, samples: Any, line: str, plain: str, inner: str
+) -> None:
+    blog = samples.service("blog", "vps")
+    refusal = types.WhyLineReport(
+        "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
+    )
+    node.answer("GET status", types.StatusReport(samples.node, samples.computers, (blog,)))
+    node.answer("GET services/blog", blog).answer("GET doctor", ())
+    node.answer(
+        "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
+    )
+    shown = colla(*line.split(), terminal=True).stdout
+    assert plain in shown and not re.search("(?i)replica|master|node|agent|term |present|executor", shown)
+    assert inner in colla(*line.split(), "--verbose", terminal=True).stdout
+    assert inner in colla(*line.split()).stdout
 
 
 def test_show_locate_and_logs(colla: Colla, node: Any, samples: Any) -> None:

@@ -90,7 +90,7 @@ def test_what_the_caller_says(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "named"),
     [
-        ("volumes: [data:/data]", "web.volumes: a replica keeps nothing"),
+        ("volumes: [data:/data]", "web.volumes: a copy keeps nothing"),
         ("networks: [inner]", "web.networks"),
         ("privileged: true", "web.privileged: colla has nothing like it"),
         ("secrets: [1st]", "web.secrets"),

@@ -188,7 +188,7 @@ def reachable_line(node: NodeParts) -> types.DoctorLine:
         elif opening.address:
             text = (
                 f"Your router opened UDP port {port} for this computer ({opening.way}): others reach it at"
-                f" {opening.address}. It closes it when the node stops."
+                f" {opening.address}. It closes it when colla stops."
             )
         else:
             text = f"Others reach this computer {'at ' + ', '.join(seen) if seen else 'from the Internet'}."

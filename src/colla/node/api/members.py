@@ -64,7 +64,7 @@ async def _status(call: Call[None]) -> types.StatusReport:
         )
     elif not core.joined and not node.settings.now.ticket:
         warnings.append(
-            "The group does not know this node: its key is another one, or its files are gone. Restore its folder from"
+            "The group does not know this computer: its key is another one, or its files are gone. Restore its folder from"
             " a backup, or join again with a ticket (`colla invite --my-computer` on another computer of yours)."
         )
     warnings += node.notices.alarms()
@@ -86,8 +86,9 @@ async def _status(call: Call[None]) -> types.StatusReport:
                 f"{service.name} waits for its secrets: `colla secret set {service.name} {missing}`."
             )
         elif service.active and running < (1 if alone else service.replicas_wanted):
+            copies = "copy answers" if service.replicas_wanted == 1 else "copies answer"
             warnings.append(
-                f"{service.name}: {running} of {service.replicas_wanted} replicas run"
+                f"{service.name}: {running} of {service.replicas_wanted} {copies}"
                 f" (`colla why {service.name}` tells why)."
             )
         if service.conflicts:

@@ -147,7 +147,15 @@ async def _why(call: Call[None]) -> types.WhyReport:
             "inactive", "The service is not active, so nothing runs.", "Activate it: `colla activate`."
         )
     core = call.core
-    found: Explanation = await call.ask(ExplainService(service.id))
+    try:
+        found: Explanation = await call.ask(ExplainService(service.id))
+    except CollaError as error:
+        if error.code != "no_master":
+            raise
+        text = "No computer looks after this service right now."
+        raise CollaError(
+            error.code, text, "Try again in a few seconds; `colla status` shows who is here."
+        ) from error
     lines = tuple(
         types.WhyLineReport(core.node_name(NodeId(line.node)), line.verdict, line.reason, line.score)
         for line in found.lines
@@ -229,7 +237,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
     body = call.body
     if not 1 <= body.replicas <= REPLICAS_MAX:
-        raise CollaError("bad_replicas", f"A service has 1 to {REPLICAS_MAX} replicas.")
+        raise CollaError("bad_replicas", f"A service has 1 to {REPLICAS_MAX} copies.")
     core = call.core
     specification = _specification(body)
     if specification.used_by:
