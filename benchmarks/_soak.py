@@ -39,6 +39,7 @@ KILLS = {
 """By a word in the commands of the processes."""
 NODE_LIVES_ON = ("frozen", "environments killed", "program killed")
 FAULTS = (*NODE_LIVES_ON, "node killed", "power failure", "goodbye")
+BACK_WITHIN_S = 180.0
 WEIGH_EVERY_S = 5.0
 GROWTH_MAX = 1.05
 """Of a node's memory from the second quarter of the time to the last; in the first, caches fill."""
@@ -111,7 +112,7 @@ async def soak(fleet: Fleet, minutes: float, rng: Random) -> bool:
             fault = rng.choice(NODE_LIVES_ON if victim in weights else FAULTS)
             faults[fault] += 1
             at_s = time.monotonic() - began_s
-            await strike(fleet, victim, fault, rng.uniform(*FAULT_S))
+            await asyncio.wait_for(strike(fleet, victim, fault, rng.uniform(*FAULT_S)), BACK_WITHIN_S)
             await asyncio.sleep(rng.uniform(*CALM_S))
             await eventually(lambda: whole(fleet), f"all is repaired after: {fault}")
             failed = sum(not one.good for one in site.asked + program.asked)

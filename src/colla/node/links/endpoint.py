@@ -6,7 +6,8 @@ through `str()`. And one slowness of its Python binding, which copies outgoing b
 `_UniffiRustBufferBuilder.write` assigns byte by byte in a Python loop, which bounds sending to about 4 MB/s. The two
 methods are replaced by a `memmove`, only for versions of iroh that were seen to need it; any other version is left
 alone, slower at worst. A test looks at the original methods and fails once upstream no longer copies byte by byte:
-then `copy_faster` is to be deleted. And that it opens ports at routers by itself: see `leave_routers_alone`.
+then `copy_faster` is to be deleted. And that it opens ports at routers by itself: see `leave_routers_alone`. And that its
+objects must not be freed just anywhere: see `free_garbage_apart`.
 """
 
 from __future__ import annotations
@@ -14,15 +15,19 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import gc
 import logging
 import mmap
 import re
 import socket
 import struct
 import sys
+import threading
+from collections.abc import Callable
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import iroh
@@ -65,6 +70,35 @@ def copy_faster() -> bool:
     _builder.write = _write
     _builder._pack_into = _pack_into
     return True
+
+
+@cache
+def free_garbage_apart() -> None:
+    """Let a thread of its own free those of iroh's objects that the garbage collector finds.
+
+    The collector runs wherever something is allocated, so also where iroh calls back into Python and holds its locks. Freeing a
+    stream takes the lock of its connection: there, the node would hang for good.
+    """
+    garbage: SimpleQueue[tuple[Callable[[Any], None], Any]] = SimpleQueue()
+    collecting = False
+
+    def note(phase: str, _: object) -> None:
+        nonlocal collecting
+        collecting = phase == "start"
+
+    def guarded(free: Callable[[Any], None]) -> Callable[[Any], None]:
+        return lambda one: garbage.put((free, one)) if collecting else free(one)
+
+    def free_for_ever() -> None:
+        while True:
+            free, one = garbage.get()
+            free(one)
+
+    for kind in list(vars(iroh_ffi).values()):
+        if isinstance(kind, type) and "__del__" in vars(kind):
+            setattr(kind, "__del__", guarded(vars(kind)["__del__"]))  # noqa: B010 - not known to types
+    gc.callbacks.append(note)
+    threading.Thread(target=free_for_ever, name="iroh-garbage", daemon=True).start()
 
 
 @cache
@@ -125,6 +159,7 @@ async def bind_endpoint(
     Raises `CollaError` with code `port_in_use` or `cannot_bind`.
     """
     copy_faster()
+    free_garbage_apart()
     leave_routers_alone()
     for _ in range(PORT_TRIES_MAX if port == 0 else 1):
         chosen = port or _free_port(bind_host)

@@ -1,0 +1,30 @@
+"""What the garbage collector finds of iroh is not freed where the collector happens to run: iroh may hold its locks there."""
+
+import gc
+import threading
+
+import iroh
+from iroh import iroh_ffi
+from patience import eventually
+
+from colla.node.links.endpoint import free_garbage_apart
+
+
+async def test_garbage_is_freed_once_and_elsewhere(monkeypatch):
+    free_garbage_apart()
+    plain, in_a_circle = iroh.EndpointBuilder(), iroh.EndpointBuilder()
+    in_a_circle.itself = in_a_circle
+    freed_by = {plain._handle: [], in_a_circle._handle: []}
+    call = iroh_ffi._uniffi_rust_call
+
+    def watched(function, *arguments):
+        if function.__name__.endswith("free_endpointbuilder"):
+            freed_by.get(arguments[0], []).append(threading.current_thread().name)
+        return call(function, *arguments)
+
+    monkeypatch.setattr(iroh_ffi, "_uniffi_rust_call", watched)
+    del plain, in_a_circle
+    gc.collect()
+    await eventually(lambda: all(freed_by.values()))
+    gc.collect()
+    assert list(freed_by.values()) == [[threading.current_thread().name], ["iroh-garbage"]]
