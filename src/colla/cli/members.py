@@ -158,7 +158,7 @@ def _say_line(here: Here, answer: InviteAnswer) -> None:
     out.note(
         as_file
         if install.anywhere
-        else f"It is sure to find colla only in this computer's network. {as_file}"
+        else f"From outside this computer's network the line may not get through. {as_file}"
     )
 
 

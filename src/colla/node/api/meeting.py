@@ -88,12 +88,12 @@ def outlook(node: NodeParts) -> str:
         return f"If they agree, you meet through {url}, which sees {INTRODUCER_SEES}."
     if node.links.reachable() or _reachable_others(node):
         return ""
-    text = f"{_why_closed(node)} If they live elsewhere, their colla shows a line to send back to you: paste it here."
+    text = f"{_why_closed(node)} If they live elsewhere, their colla shows a line to send back to you, which you paste on this computer."
     if 4 in _versions(node.links.my_addresses()):
         return text
     six = " or they have IPv6" if 6 in _versions(node.links.my_addresses()) else ""
     return (
-        f"{text} It does only if their router opens a port{six}. Else you need an introducer: {INTRODUCER_COMMAND}"
+        f"{text} That works only if their router opens a port{six}. Else you need an introducer: {INTRODUCER_COMMAND}"
         f" lets a relay outside the group see {INTRODUCER_SEES}."
     )
 
