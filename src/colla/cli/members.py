@@ -151,9 +151,11 @@ def _say_line(here: Here, answer: InviteAnswer) -> None:
         out.say(f"echo {answer.ticket} | colla join")
         out.note(f"{install.problem} {as_file}" if install else MAKE_HINT)
         return
+    out.note("")
     out.say(install.line)
+    out.note("")
     out.note(
-        f"In a terminal it installs colla and joins, on {install.needs}. Who has colla pastes it into `colla join`."
+        f"In a terminal it installs colla and joins, on {install.needs}. Who has colla pastes all of it into `colla join`."
     )
     out.note(
         as_file

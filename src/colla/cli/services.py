@@ -312,7 +312,9 @@ async def _wait(
             f"No copy of {report.name} answers after {wait_s:.0f} s.",
             f"`colla why {report.name}` and `colla logs {report.name}` say why. The group goes on trying.",
         )
-    if running < wanted:
+    if wanted < report.replicas_wanted:
+        here.out.note("One copy for now; more start by themselves when other computers have joined.")
+    elif running < wanted:
         here.out.warn(
             f"{running} of {found.replicas_wanted} copies of {report.name} answer. "
             f"`colla why {report.name}` says what is missing; the group goes on trying."

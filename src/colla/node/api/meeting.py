@@ -88,7 +88,7 @@ def outlook(node: NodeParts) -> str:
         return f"If they agree, you meet through {url}, which sees {INTRODUCER_SEES}."
     if node.links.reachable() or _reachable_others(node):
         return ""
-    text = f"{_why_closed(node)} If they live elsewhere, their colla shows a line to send back to you, which you paste on this computer."
+    text = f"{_why_closed(node)} In your own network that does not matter. If they live elsewhere, their colla shows a line to send back to you, which you paste on this computer."
     if 4 in _versions(node.links.my_addresses()):
         return text
     six = " or they have IPv6" if 6 in _versions(node.links.my_addresses()) else ""
