@@ -155,7 +155,7 @@ def _say_line(here: Here, answer: InviteAnswer) -> None:
     out.say(install.line)
     out.note("")
     out.note(
-        f"In a terminal it installs colla and joins, on {install.needs}. Who has colla pastes all of it into `colla join`."
+        f"In a terminal it installs colla and joins, on {install.needs}. Who has colla already types `colla join` and pastes it there."
     )
     out.note(
         as_file
