@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from random import Random
 from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec.structs import replace
@@ -197,6 +197,8 @@ class ChangedNode:
             return self._known[kind]()
         if hasattr(kind, "__supertype__"):
             return self._value(kind.__supertype__)
+        if origin is Literal:
+            return rng.choice(inner)
         if issubclass(kind, enum.Enum):
             return rng.choice(list(kind))
         return kind(**{name: self._value(field) for name, field in fields_of(kind).items()})
