@@ -252,9 +252,9 @@ def remove_tree(path: Path) -> None:
     """Delete a folder even if its program took away its own rights to it. Symbolic links are not followed."""
 
     def unlock(function: object, name: str, _error: object) -> None:
-        parent = Path(name).parent
-        parent.chmod(0o700)
         target = Path(name)
+        if target != path:  # What is above is not ours to change: it may be the system's temporary folder.
+            target.parent.chmod(0o700)
         if target.is_symlink() or not target.is_dir():
             target.unlink(missing_ok=True)
             return
