@@ -1,0 +1,190 @@
+"""People who write notes into the demo's wiki on real computers, each in a network namespace, and remember what was confirmed."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+from computers import Computer, deploy, everything, sees
+from namespaces import Network
+from patience import eventually
+
+from colla.cli.demo import wiki
+from colla.client import types
+from colla.model.contribution import Contribution
+from colla.model.errors import CollaError
+from colla.model.service import Keeps
+
+GIVES = everything(("process",))
+# A socket stays in the network namespace in which it was made, whoever holds it.
+SOCKET_MAKER = """
+import socket
+line = socket.socket(fileno=0)
+while line.recv(1):
+    with socket.socket() as made:
+        socket.send_fds(line, [b"."], [made.fileno()])
+"""
+
+
+class Answer(NamedTuple):
+    """What a gateway said; status 0 where there was none."""
+
+    status: int
+    text: str
+    headers: Any = None
+
+
+class Town:
+    """A group, and a browser on each of its computers. `confirmed`: every note that was, and when."""
+
+    def __init__(self, base: Path, stack: AsyncExitStack) -> None:
+        self.base, self.stack = base, stack
+        self.network = stack.enter_context(Network())
+        self.computers: list[Computer] = []
+        self.confirmed: dict[str, float] = {}
+        self._numbers = itertools.count(1)
+        self._browsers: dict[str, aiohttp.ClientSession] = {}
+        self._gateways: dict[object, str] = {}
+
+    @property
+    def living(self) -> list[Computer]:
+        return [one for one in self.computers if one.process is not None and one.process.poll() is None]
+
+    def beside(self, *others: Computer) -> list[Computer]:
+        """The living computers but these."""
+        return [one for one in self.living if one not in others]
+
+    async def add(self, gives: Contribution = GIVES) -> Computer:
+        """One more computer of the founder, not yet started."""
+        name = f"home{len(self.computers) + 1}"
+        computer = Computer(self.base, name, self.network.add(name))
+        self.stack.callback(computer.unplug)
+        if self.computers:
+            invited = await self.living[0].ask(
+                lambda client: client.invite(types.InviteRequest(my_computer=True))
+            )
+            computer.prepare(invited.ticket, gives, "anna")
+        else:
+            computer.found("circle", "hashing", gives)
+        self.computers.append(computer)
+        self._browsers[name] = await self.stack.enter_async_context(self._browser(computer))
+        return computer
+
+    def _browser(self, computer: Computer) -> aiohttp.ClientSession:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            command = [*computer.prefix, sys.executable, "-IS", "-c", SOCKET_MAKER]
+            self.stack.enter_context(subprocess.Popen(command, stdin=theirs))
+        self.stack.enter_context(ours)
+
+        def made_there(_: object) -> socket.socket:
+            ours.send(b".")
+            return socket.socket(fileno=socket.recv_fds(ours, 1, 1)[1][0])
+
+        return aiohttp.ClientSession(connector=aiohttp.TCPConnector(socket_factory=made_there))
+
+    async def together(self) -> None:
+        """Wait until the living see each other, and nobody else."""
+        for computer in self.living:
+            await eventually(lambda one=computer: sees(one, len(self.living)), f"{computer.name} sees all")
+
+    async def offer(self, keeps: Keeps | None, name: str = "wiki", **more: Any) -> None:
+        """Deploy the wiki, or a new version of it."""
+        folder = self.base / "wiki"
+        folder.mkdir(exist_ok=True)
+        shutil.copy(wiki.__file__, folder)
+        command = ("python3", "wiki.py")
+        await deploy(
+            self.living[0], folder, name, 1, environment="process", command=command, keeps=keeps, **more
+        )
+
+    async def ask(self, at: Computer, method: str, path: str, name: str = "wiki", **more: Any) -> Answer:
+        """One request through that computer's gateway."""
+        headers = {"Host": f"{name}.localhost"} | more.pop("headers", {})
+        try:
+            if not self._gateways.get(at.process):
+                self._gateways[at.process] = (await at.ask(lambda client: client.node())).gateway
+            url = f"http://{self._gateways[at.process]}{path}"
+            async with self._browsers[at.name].request(
+                method, url, headers=headers, allow_redirects=False, **more
+            ) as answer:
+                return Answer(answer.status, await answer.text(), answer.headers)
+        except (aiohttp.ClientError, CollaError) as error:
+            return Answer(0, repr(error))
+
+    async def write(self, at: Computer) -> str | None:
+        """Try to add a note; it, if that was confirmed."""
+        note = f"Note {next(self._numbers)}, written at {at.name}."
+        if (await self.ask(at, "POST", "/", data=note)).status != 200:
+            return None
+        self.confirmed[note] = time.monotonic()
+        return note
+
+    async def written(self, at: Computer) -> str:
+        """Write until a note is confirmed."""
+        return await eventually(lambda: self.write(at), f"a note is confirmed at {at.name}")
+
+    async def got(self, at: Computer, path: str, name: str = "wiki", **more: Any) -> Answer:
+        """Ask until that is there."""
+
+        async def there() -> Answer:
+            answer = await self.ask(at, "GET", path, name, **more)
+            if answer.status != 200:
+                raise CollaError("not_yet", f"{answer.status} {answer.text[:400]}")
+            return answer
+
+        return await eventually(there, f"{name} answers at {at.name}")
+
+    async def lost(self, at: Computer) -> list[str]:
+        """The confirmed notes that are not in the wiki. None may be there twice."""
+        confirmed = list(self.confirmed)
+        notes = (await self.got(at, "/sentences")).text.splitlines()
+        there = set(notes)
+        assert len(there) == len(notes), "a request was repeated"
+        return [note for note in confirmed if note not in there]
+
+    @asynccontextmanager
+    async def writing(self, places: Sequence[Computer], pause_s: float = 0.02) -> AsyncIterator[None]:
+        """Meanwhile one person at each of these writes on, whatever happens."""
+
+        async def person(at: Computer) -> None:
+            while True:
+                await asyncio.sleep(pause_s if await self.write(at) else 0.1)
+
+        people = asyncio.gather(*map(person, places))
+        try:
+            yield
+        finally:
+            people.cancel()
+            (ended,) = await asyncio.gather(people, return_exceptions=True)
+        assert isinstance(ended, asyncio.CancelledError), ended
+
+    async def more(self, count: int) -> None:
+        """Wait until so many more notes are confirmed."""
+        enough = len(self.confirmed) + count
+        await eventually(lambda: len(self.confirmed) >= enough, f"{count} more notes are confirmed")
+
+
+@asynccontextmanager
+async def town_of(base: Path, count: int) -> AsyncIterator[Town]:
+    """So many computers that see each other. A failure shows the ends of their logs."""
+    async with AsyncExitStack() as stack:
+        town = Town(base, stack)
+        try:
+            await (await town.add()).up()
+            await asyncio.gather(*[(await town.add()).up() for _ in range(count - 1)])
+            await town.together()
+            yield town
+        except BaseException:
+            print(*(computer.log_tail(25) for computer in town.computers), sep="\n")
+            raise
