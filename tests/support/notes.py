@@ -159,7 +159,8 @@ class Town:
 
         async def person(at: Computer) -> None:
             while True:
-                await asyncio.sleep(pause_s if await self.write(at) else 0.1)
+                note = await self.write(at)
+                await asyncio.sleep(pause_s if note else 0.1)
 
         people = asyncio.gather(*map(person, places))
         try:

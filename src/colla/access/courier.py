@@ -612,6 +612,7 @@ class Attempt:
             self._stall_at = self._loop.call_later(STALL_S - since, self._check_stall)
 
 
+ONLY_READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
 IN_FLIGHT_MAX = 4
 ATTEMPTS_MAX = 10
 PAUSE_FIRST_S = 0.1
@@ -657,6 +658,9 @@ class Courier:
 
         Raises `Undelivered`.
         """
+        if located.keeps and parcel.method not in ONLY_READING:
+            # Even a PUT: repeated after a takeover, it could undo what somebody else has written since.
+            parcel.replayable = False
         trip = _Trip(self, parcel, located)
         try:
             return await trip.run()
@@ -903,6 +907,11 @@ class _Trip:
     def _undelivered(self, kind: UndeliveredKind) -> Undelivered:
         if not self._asked and not self._located.locations:
             kind = "no_replica"
+        elif self._located.keeps:
+            if not self._parcel.replayable and any(one.sent for one in self._attempts):
+                kind = "interrupted"
+            elif not any(one.phase is Phase.ASKED for one in self._attempts):
+                kind = "no_replica"  # Its one program is dead or has no pen: the notice says which.
         return Undelivered(kind, self._located, [_reason(one) for one in self._attempts])
 
 

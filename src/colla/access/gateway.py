@@ -37,6 +37,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.access.courier import (
+    ONLY_READING,
     Attempt,
     Courier,
     HealthMemory,
@@ -285,7 +286,8 @@ def undelivered(failure: Undelivered, tell: bool) -> Notice:
             text = "No replica of it is running yet. It is being started as soon as a computer takes it."
             if tell and failure.located.notice:
                 text = failure.located.notice
-            return Notice(503, failure.kind, f"{name} is starting", text, why, (), RETRY_AFTER_S)
+            title = f"{name} does not answer now" if failure.located.keeps else f"{name} is starting"
+            return Notice(503, failure.kind, title, text, why, (), RETRY_AFTER_S)
         case "all_failed":
             text = "Its replicas could not be reached. The group is looking for a replacement."
             return Notice(502, failure.kind, f"{name} does not answer", text, why, details, RETRY_AFTER_S)
@@ -294,6 +296,8 @@ def undelivered(failure: Undelivered, tell: bool) -> Notice:
             return Notice(504, failure.kind, f"{name} does not answer", text, why, details, RETRY_AFTER_S)
         case "interrupted":
             text = "The replica broke off. What you sent may or may not have taken effect, so it was not repeated."
+            if failure.located.keeps:
+                text = "What you sent is perhaps stored: no confirmation came, and it was not sent again."
             return Notice(
                 502, failure.kind, f"{name} broke off", text, "Look before you send it again.", details
             )
@@ -336,7 +340,7 @@ BODY_KEPT_BYTES_MAX = 256 * 1024
 CLIENT_SILENCE_S = 60.0
 """How long a client may pause within its request's body."""
 
-IDEMPOTENT = frozenset(("GET", "HEAD", "OPTIONS", "PUT", "DELETE"))
+IDEMPOTENT = ONLY_READING | {"PUT", "DELETE"}
 CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 """With one of these a write that is repeated is answered by 412 although it was done: it is given to one replica only."""
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))

@@ -121,6 +121,8 @@ class Located(msgspec.Struct, frozen=True):
     raw: bool = False
     origins: tuple[str, ...] = ()
     """Both as its specification says."""
+    keeps: bool = False
+    """Whether it keeps data: then nothing that writes is ever repeated."""
 
 
 class ListedService(msgspec.Struct, frozen=True):

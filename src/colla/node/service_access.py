@@ -143,6 +143,7 @@ class NodeResolver:
             public=service.specification.public,
             raw=service.specification.raw,
             origins=service.specification.origins,
+            keeps=service.specification.keeps is not None,
         )
 
     def _near(self, node: NodeId) -> float:

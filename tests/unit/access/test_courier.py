@@ -149,6 +149,19 @@ async def test_a_conditional_write_is_never_sent_twice(access, group):
                 assert (answer.status, await answer.text()) == (200, "done")
 
 
+@pytest.mark.parametrize("method", ["PUT", "DELETE", "GET", "PROPFIND", "REPORT"])
+async def test_where_data_are_kept_only_what_reads_is_sent_twice(access, group, method):
+    async def dies(request: web.Request) -> web.Response:
+        assert request.transport is not None
+        request.transport.abort()
+        return web.Response()
+
+    group.locate_only(await group.add(dies, near=0.0), await group.add(saying("again"), near=1.0), keeps=True)
+    async with access.ask("/", method) as answer:
+        text = await answer.text()
+    assert "perhaps stored" in text if method in ("PUT", "DELETE") else text == "again"
+
+
 async def test_a_post_is_never_sent_twice(access, group):
     async def dies(request: web.Request) -> web.Response:
         await request.read()
