@@ -13,6 +13,7 @@ import msgspec
 
 from colla.core.contract.codec import NO_PROOF, Message, Proof, Timer
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.keeping import Door, PenBallot, Position
 from colla.model.record import SignedRecord
 from colla.model.service import Hidden, SignedSpecification
 
@@ -84,7 +85,8 @@ class LaunchReplica(Effect, frozen=True):
     """Prepare and start a replica; idempotent by its id. Ends in ReplicaLaunched or LaunchFailed.
 
     The object's files are on this node's disk already. Readiness, ill health and exit come later, as events
-    without an id. `secrets` go to the program's environment and to no disk.
+    without an id. `secrets` go to the program's environment and to no disk. A service that keeps data is launched only after
+    `HoldPen`: its folders are first made equal to this computer's seat.
     """
 
     id: int
@@ -95,7 +97,10 @@ class LaunchReplica(Effect, frozen=True):
 
 
 class StopReplica(Effect, frozen=True):
-    """Stop a replica and delete what it left. Ends in ReplicaStopped or StopFailed; unknown ids are stopped."""
+    """Stop a replica and delete what it left. Ends in ReplicaStopped or StopFailed; unknown ids are stopped.
+
+    While the pen is held here, the program's last cut is in this computer's seat (`SegmentKept`) before that, or `ReplicaExited`, is told.
+    """
 
     id: int
     replica: ReplicaId
@@ -121,6 +126,99 @@ class ForgetObject(Effect, frozen=True):
 
     id: int
     object: ObjectId
+
+
+class SeatEffect(Effect, frozen=True):
+    """About this computer's seat of a service: its log, warm copy and branches. Only ballots and positions pass the core.
+
+    A seat is *fenced* (as it is when the node starts), *follows* or *writes*. Only its state, position and branches are on its
+    disk; promises are the core's. Those effects that have an id end in SeatStood or SeatFailed, and the core has only one of
+    them under way per service; but a `FenceSeat` may come at any time (the agents have started again, a fetch is of no more use).
+
+    State and position change together or not at all, also when the power fails in the middle of catching up. A position is
+    told to anybody only when it is synced.
+    """
+
+    service: ServiceId
+
+
+class FenceSeat(SeatEffect, frozen=True):
+    """Stop following, writing, feeding and fetching (that fetch fails), then tell what the seat has: no segment beyond that
+    position was or will be acknowledged. `reader`, unless empty, may fetch the state from now on. Where there is no seat, none
+    is made, and the contents are empty.
+    """
+
+    id: int
+    reader: NodeId
+
+
+class FetchState(SeatEffect, frozen=True):
+    """Make the fenced seat equal to that of `source`, position and all. Fails if that is not at `position`, or falls silent."""
+
+    id: int
+    source: NodeId
+    position: Position
+
+
+class FollowPen(SeatEffect, frozen=True):
+    """Take segments of exactly this ballot from its node, and of no other. Ends at once; makes the seat if there is none.
+
+    The first thing taken brings the seat, from whatever it has, to a position of this ballot in one step: what it had beyond or
+    beside that is gone (the core has put it aside before, if it is worth it).
+    """
+
+    id: int
+    ballot: PenBallot
+
+
+class HoldPen(SeatEffect, frozen=True):
+    """Write under this ballot: the seat's state, at (any ballot, n), is durably called (`ballot`, n); then it ends. Makes the
+    seat if there is none. From now on what the program commits is logged as n + 1, n + 2, …, each told by `SegmentKept`.
+
+    A program that runs already (the agents were restarted) is followed from now on, beginning with a comparison; the core has
+    stopped it before if anybody else wrote meanwhile. `ancestors` only save comparing: a seat at (b, m) has what this log had
+    at m if one of them is (b, m or more).
+    """
+
+    id: int
+    ballot: PenBallot
+    ancestors: tuple[Position, ...]
+
+
+class FeedSeats(SeatEffect, frozen=True):
+    """The other seats that follow `ballot` now, instead of those named before. Bring each up to date and keep it so, trying again
+    for as long as it is named, also when it refuses. Tell `SegmentKept` whenever one acknowledges, also after each (re)connection
+    with nothing to send. No outcome; void unless the seat writes under this ballot.
+    """
+
+    ballot: PenBallot
+    seats: tuple[NodeId, ...]
+
+
+class SetDoor(SeatEffect, frozen=True):
+    """The door of the program is this from now on (before the first: `Door()`). What it calls confirmed may be applied to the
+    warm copy, here and, told along with the segments, by those who are fed. No outcome; never waits for a `Persist`.
+    """
+
+    door: Door
+
+
+class PutAside(SeatEffect, frozen=True):
+    """Keep the fenced seat's state, with all that it logged, as a branch, unless one of that position is there. The seat stays
+    as it is. The branch is deleted at `until_ms` (Unix time; 0: never) without another word of the core.
+    """
+
+    id: int
+    why: str
+    answers: int
+    until_ms: int
+
+
+class DropSeat(SeatEffect, frozen=True):
+    """Delete the fenced seat's log and warm copy, and with `branches` those too."""
+
+    id: int
+    branches: bool
 
 
 class Dial(Effect, frozen=True):

@@ -9,6 +9,7 @@ import msgspec
 from colla.core.contract.codec import NO_PROOF, Message, Proof, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.keeping import Position, SeatContents
 from colla.model.record import TOPIC_CATALOGUE
 
 
@@ -233,6 +234,54 @@ class ObjectDamaged(Event, frozen=True):
 
     object: ObjectId
     why: str
+
+
+class SeatStood(Outcome, frozen=True):
+    """What was asked of the seat is done and durable; this is what it has now."""
+
+    contents: SeatContents
+
+
+class SeatFailed(Outcome, frozen=True):
+    """What was asked of the seat could not be done. It is fenced, and has what it had."""
+
+    why: str
+
+
+class SegmentKept(Event, frozen=True):
+    """On the pen's holder: `seat`, which may be this computer's own, has logged and synced everything up to `position`."""
+
+    service: ServiceId
+    seat: NodeId
+    position: Position
+
+
+class SeatChanged(Event, frozen=True):
+    """This computer's seat has other contents, whether it writes or follows. For people and for reckoning room: nothing is
+    confirmed by it, and once a second is often enough, if the last change is told.
+    """
+
+    service: ServiceId
+    contents: SeatContents
+
+
+class SeatBroke(Event, frozen=True):
+    """This computer's seat cannot go on following or writing (its disk is full, or fails), and has fenced itself. If what it had
+    is `damaged`, it stands at `NOWHERE` from now on, and does not vote until it has caught up.
+    """
+
+    service: ServiceId
+    why: str
+    damaged: bool = False
+
+
+class WriteAnswered(Event, frozen=True):
+    """On the pen's holder: so many answers left that followed a write, made since the program was ready, which no answer had
+    followed yet. Of two states that have parted, the one with more of these stays.
+    """
+
+    service: ServiceId
+    answers: int = 1
 
 
 class Dialled(Outcome, frozen=True):

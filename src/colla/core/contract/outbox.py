@@ -1,7 +1,7 @@
 """Effects on their way out: where rooms put them, what holds them back, and how a wake-up is moved.
 
 Invariant: effects leave in the order in which they were put; behind a `Persist` everything waits until it is durable, but
-for sends and answers marked `unbarriered`, and timers.
+for sends and answers marked `unbarriered`, doors, and timers.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 
 from colla.core.contract.codec import Message, Timer
-from colla.core.contract.effects import Answer, Effect, Notice, Notify, Persist, Send, WakeAt, Write
+from colla.core.contract.effects import Answer, Effect, Notice, Notify, Persist, Send, SetDoor, WakeAt, Write
 from colla.core.contract.events import FetchProgressed, Outcome, Persisted, PersistFailed
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId, ServiceId
@@ -105,7 +105,11 @@ class Barrier:
         """Whether the effect has to wait. A `Persist` always does: for its own outcome."""
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
-        elif not self._waiting or (isinstance(effect, (Send, Answer)) and effect.unbarriered):
+        elif (
+            not self._waiting
+            or isinstance(effect, SetDoor)
+            or (isinstance(effect, (Send, Answer)) and effect.unbarriered)
+        ):
             return False
         self._waiting.append(effect)
         return True
