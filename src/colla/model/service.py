@@ -7,14 +7,14 @@ What everybody holds of a secret is its name and a sealed value (`SealedSecret`)
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
 from colla.model.errors import CollaError
-from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ObjectId, ServiceId
+from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The name of a kind of execution environments."""
@@ -118,17 +118,128 @@ class RunsOn(msgspec.Struct, frozen=True):
         return not (self.members or self.nodes)
 
 
-class Program(msgspec.Struct, frozen=True):
-    """A further program of a service, always on the same computer as its first one. Room for what comes: nothing runs it yet."""
+PROGRAMS_MAX = 32
+PORTS_MAX = 32
+VOLUMES = "/volumes"
+"""The one folder that a household `keeps`: each of its volumes is a folder in it."""
+USUAL_CAPABILITIES = (
+    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+)  # fmt: skip
+"""What root may do in a container, inside its user namespace: Podman's choice."""
+FURTHER_CAPABILITIES = (
+    "AUDIT_WRITE",
+    "IPC_LOCK",
+    "MKNOD",
+    "NET_RAW",
+    "SYS_NICE",
+    "SYS_PTRACE",
+    "SYS_RESOURCE",
+)
+"""What may be asked for beside those: in a user namespace they reach no farther than the household."""
+SECRET_MARK = re.compile(r"\{\{secret:([A-Za-z_][A-Za-z0-9_]{0,47})\}\}")
 
-    name: Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")]
+_Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}$(?!\n)")]
+_Hosts = Annotated[tuple[_Host, ...], Meta(max_length=16)]
+_Path = Annotated[str, Meta(max_length=1024)]
+_Port = Annotated[int, Meta(ge=1, le=65535)]
+Condition = Literal["started", "healthy", "completed"]
+
+
+class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a container finds at the absolute path `target`, instead of what its image has there."""
+
+    kind: Literal["volume", "content", "tmpfs"]
+    """A volume is shared by all who name it, and kept if the service `keeps`; while empty it is filled from the image, as Docker does.
+    Content is a file or folder of the service's object; what is written to it dies with the replica. A tmpfs is memory."""
+    target: _Path
+    source: _Path = ""
+    """A volume's name, or `NAME/FOLDER` for a part of it; of content its path in the object."""
+    read_only: bool = False
+    seed: _Path = ""
+    """A folder of the object with which an empty volume begins, instead of what the image has."""
+    no_copy: bool = False
+    """An empty volume stays empty."""
+    filled: bool = False
+    """Content is one file with marks of secrets in it."""
+    mode: Annotated[int, Meta(ge=0, le=0o1777)] | None = None
+    """Of a tmpfs, or of content that is one file."""
+    owner: tuple[Annotated[int, Meta(ge=0, le=65535)], Annotated[int, Meta(ge=0, le=65535)]] = (0, 0)
+    """User and group of content."""
+    size_bytes: _Bytes = 0
+    """Of a tmpfs; 0: as much as the container's memory allows."""
+
+
+class Program(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One container of a household. What is left out is as its image says.
+
+    `{{secret:NAME}}` in `command`, `entrypoint`, `env` and the command of `health` stands for that secret; it gets no others.
+    """
+
+    name: _Host
     """By which the others find it."""
-    folder: str = ""
-    """Which folder of the service's object has its files."""
+    folder: _Path = ""
+    """Which folder of the service's object has its image."""
     command: tuple[str, ...] = ()
     env: dict[str, str] = {}
-    limits: Limits = Limits()
-    health: HealthCheck = HealthCheck()
+    limits: Limits = Limits(0.0, 0, 0)
+    """Its own bounds; where one is 0, only that of the whole service holds."""
+    health: HealthCheck | None = None
+    """Only a `command` counts, as with Docker; one without switches off the image's check."""
+    entrypoint: tuple[str, ...] | None = None
+    """Where it is said, even empty, the image's command does not count either."""
+    user: _Path = ""
+    workdir: _Path = ""
+    mounts: Annotated[tuple[Mount, ...], Meta(max_length=64)] = ()
+    """A `VOLUME` of the image that is no target here becomes a volume by itself."""
+    hostname: _Host | None = None
+    """What it calls itself, else `name`; the others find it by this too."""
+    aliases: _Hosts = ()
+    networks: _Hosts = ("default",)
+    """It knows and reaches those with which it has one in common."""
+    network_of: _Host | None = None
+    """The program whose address and loopback it shares."""
+    extra_hosts: Annotated[dict[_Host, str], Meta(max_length=64)] = {}
+    """Further names, with their addresses."""
+    after: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = {}
+    """The programs that it waits for; `completed` is an end with 0."""
+    restart: Literal["always", "on-failure", "no"] = "on-failure"
+    """When it is started again by itself. One that fails and is not, or fails again and again, ends the replica."""
+    essential: bool = True
+    """Whether its health and its failing count for the replica."""
+    read_only: bool = False
+    init: bool = False
+    tty: bool = False
+    stdin_open: bool = False
+    stop_signal: Annotated[str, Meta(pattern=r"^[A-Z0-9+]{0,16}$")] = ""
+    shm_bytes: _Bytes = 0
+    capabilities: Annotated[tuple[str, ...], Meta(max_length=32)] = USUAL_CAPABILITIES
+    """Of `USUAL_CAPABILITIES` and `FURTHER_CAPABILITIES`."""
+    no_new_privileges: bool = False
+    ulimits: Annotated[dict[_Host, tuple[int, int]], Meta(max_length=16)] = {}
+    """Soft and hard, -1 for none; never more than the computer's owner has."""
+    sysctls: Annotated[dict[_Host, _Path], Meta(max_length=16)] = {}
+    """Only those of its own network: `net.…`."""
+
+
+class Port(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A way into a household."""
+
+    program: _Host
+    number: Annotated[int, Meta(ge=0, le=65535)] = 0
+    """Where the program listens; 0: where its variable `PORT` or its image says, else where it is found to."""
+    protocol: Literal["http", "tcp", "udp"] = "http"
+    published: _Port | None = None
+    """The number by which people ask for it, where that is another."""
+
+
+def secret_mark(name: str) -> str:
+    """What stands for the secret in the words and files of a `Program`."""
+    return f"{{{{secret:{name}}}}}"
+
+
+def with_secrets(text: str, secrets: Mapping[str, str]) -> str:
+    """The text with these secrets in the place of their marks."""
+    return SECRET_MARK.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
 
 
 class Specification(msgspec.Struct, frozen=True):
@@ -153,13 +264,16 @@ class Specification(msgspec.Struct, frozen=True):
     """What a computer that runs it must be labelled with."""
     keeps: Keeps | None = None
     runs_on: RunsOn = RunsOn()
-    programs: Annotated[tuple[Program, ...], Meta(max_length=15)] = ()
+    programs: Annotated[tuple[Program, ...], Meta(max_length=PROGRAMS_MAX)] = ()
+    """All containers of a household: one replica runs them together, within `limits`. `command` and `env` do not count then."""
     raw: bool = False
     """Whether it takes any bytes, not only HTTP. Then nobody tells it who asks, and it must believe no header that says so."""
     used_by: Annotated[tuple[str, ...], Meta(max_length=64)] | None = None
     """The services whose programs may use it; None: those of its owner. Names become ids, in hexadecimal digits, when it is deployed."""
     origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
     """Other sites whose pages may ask it through a member's browser, as that member."""
+    ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
+    """The ways into its `programs`. The first that is not UDP is where the service's name leads, and what `health` looks at."""
 
     @property
     def services_used(self) -> tuple[str, ...]:
