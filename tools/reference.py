@@ -29,6 +29,7 @@ import typer.main
 from colla.cli.app import EPILOG, program
 from colla.cli.command import EXIT_CODES, SHARED_PANEL
 from colla.client import deploying, types, wheels
+from colla.client.keeps import KeepsSettings
 from colla.core.contract import bounds as config
 from colla.environments import group_protocol, protocol
 from colla.model import service
@@ -428,6 +429,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "settings contribution": lambda: described(Contribution, words.CONTRIBUTION),
     "colla.toml": lambda: described(deploying.FolderSettings, words.FOLDER),
     "colla.toml limits": lambda: described(deploying.LimitsSettings, words.LIMITS),
+    "colla.toml keeps": lambda: described(KeepsSettings, words.KEEPS),
     "colla.toml health": lambda: described(deploying.HealthSettings, words.HEALTH),
     "colla.toml python": lambda: described(wheels.PythonSettings, words.PYTHON),
     "API calls": api_calls,

@@ -79,6 +79,15 @@ FOLDER = {
     "limits": "See `[limits]`.",
     "health": "See `[health]`.",
     "python": "See `[python]`.",
+    "keeps": "See `[keeps]`.",
+}
+
+KEEPS = {
+    "data": "The folder, or a list of them, as the program sees it: `/data`; or inside the deployed folder: `instance`, or `.` for all of it. `COLLA_DATA` tells the first. A folder that was kept once stays kept.",
+    "writes": "`consistent` or `available`. Left out: `consistent` if three computers can vote at the first deploy; unchanged later.",
+    "seats": "How many computers keep the data, 1 to 7. Left out: 3, or as it is.",
+    "ignore": "Paths below the folders that are not worth keeping: lost with the computer, and never a reason to wait.",
+    "bytes_max": "How large the data may become. Left out: 10 GiB, or as it is.",
 }
 
 PYTHON = {

@@ -68,6 +68,23 @@ WHO_HELP = "A member, or computer:NAME; or mine; or any."
 RunsOnOption = Annotated[
     list[str] | None, typer.Option("--runs-on", help=f"Who may run it; repeat it. {WHO_HELP}")
 ]
+EnvironmentOption = Annotated[
+    str | None,
+    typer.Option(
+        "--environment", help="static, process, wasm, container or one that was added; else recognised."
+    ),
+]
+KeepOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--keep",
+        metavar="FOLDER",
+        help="Keep what the program writes there: /data, or one of its own; repeat it.",
+    ),
+]
+WritesOption = Annotated[
+    str, typer.Option("--writes", help="consistent (the default from three computers on) or available.")
+]
 DeployedArgument = Annotated[
     Path,
     typer.Argument(help="The folder of the service, a .wasm module, an image archive, or a Compose file."),
@@ -79,18 +96,15 @@ async def deploy(
     path: DeployedArgument,
     name: Annotated[str | None, typer.Option("--name", help="Its name; else the folder's.")] = None,
     replicas: ReplicasOption = None,
-    environment: Annotated[
-        str | None,
-        typer.Option(
-            "--environment", help="static, process, wasm, container or one that was added; else recognised."
-        ),
-    ] = None,
+    environment: EnvironmentOption = None,
     run: Annotated[str | None, typer.Option("--command", help="What starts the program.")] = None,
     env: Annotated[
         list[str] | None, typer.Option("--env", help="KEY=VALUE for the program; repeat it.")
     ] = None,
     secrets: SecretsOption = None,
     who: RunsOnOption = None,
+    keep: KeepOption = None,
+    writes: WritesOption = "",
     inactive: Annotated[
         bool, typer.Option("--inactive", help="Create or change it, but do not activate it.")
     ] = False,
@@ -111,7 +125,7 @@ async def deploy(
     A folder with an index.html is a web site; one with a Procfile, an app.py or a package.json with a start command is a
     program; a .wasm file is a WebAssembly module (WASI, answering by CGI); an archive of `podman save` or `docker save`
     is a container; a Compose file is each of its services. A colla.toml in the folder says the rest: name, environment,
-    command, replicas, env, secrets, runs_on, uses, public, domains, limits, health.
+    command, replicas, env, secrets, runs_on, uses, public, domains, limits, health, keeps.
     """
     from colla.client.compose import is_compose_file
     from colla.client.deploying import Said, plan_deploy
@@ -128,6 +142,8 @@ async def deploy(
         env=understood(parse_pairs, env or [], "--env"),
         health_path=health,
         runs_on=tuple(who or ()),
+        keep=tuple(keep or ()),
+        writes=writes,
     )
     wait_s = timeout if wait and not inactive else None
     if is_compose_file(path):
@@ -554,6 +570,7 @@ def add(app: typer.Typer) -> None:
         "colla deploy ./site",
         "colla deploy ./shop --name shop --copies 5 --env MODE=live",
         "colla deploy . --command 'python3 app.py' --health /up",
+        "colla deploy ./wiki --keep /data",
         "colla deploy ./draft --inactive",
     )
     declare(services, "colla services", "colla services --json | jq '.[].url'")

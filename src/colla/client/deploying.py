@@ -24,6 +24,7 @@ import msgspec
 
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import AddedFile, add_files, unpack_image, volumes
+from colla.client.keeps import KeepsSettings, keeps_of, overruled
 from colla.client.types import DeployRequest
 from colla.client.wheels import PackagesWanted, PythonSettings, Tell, bundle, packages_wanted
 from colla.model.errors import CollaError
@@ -220,6 +221,7 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limits: LimitsSettings = LimitsSettings()
     health: HealthSettings = HealthSettings()
     python: PythonSettings = PythonSettings()
+    keeps: KeepsSettings | None = None
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -235,6 +237,8 @@ class Said(msgspec.Struct, frozen=True):
     env: dict[str, str] = {}
     health_path: str | None = None
     runs_on: tuple[str, ...] = ()
+    keep: tuple[str, ...] = ()
+    writes: str = ""
 
 
 NOTHING_SAID = Said()
@@ -258,6 +262,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """What an image shall have besides its own files."""
     runs_on: tuple[str, ...] = ()
     """Who may run it, by names that only the group knows."""
+    keeps_unsaid: tuple[str, ...] = ("writes", "seats", "bytes_max")
+    """See `DeployRequest`."""
 
     def request_for(
         self, object_id: str, object_bytes: int, replicas_held: int | None = None
@@ -268,7 +274,13 @@ class DeployPlan(msgspec.Struct, frozen=True):
         """
         replicas = self.replicas if self.replicas_said or not replicas_held else replicas_held
         return DeployRequest(
-            self.specification, object_id, object_bytes, replicas, self.activate, self.runs_on
+            self.specification,
+            object_id,
+            object_bytes,
+            1 if self.specification.keeps else replicas,
+            self.activate,
+            self.runs_on,
+            self.keeps_unsaid,
         )
 
 
@@ -276,7 +288,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     """Recognise the folder at `path`, or the one file that is a whole service: a module or an image's archive.
 
     Raises `CollaError`: `folder_missing`, `not_a_folder`, `folder_empty`, `unreadable`, `bad_colla_toml`, `bad_name`,
-    `bad_replicas`, `not_recognised`, `ambiguous`, `not_supported`, `bad_command`, `bad_health`.
+    `bad_replicas`, `not_recognised`, `ambiguous`, `not_supported`, `bad_command`, `bad_health`, `bad_keeps`.
     """
     content = NOTHING if path.is_file() else read_content(path)
     settings = _read_settings(path) if SETTINGS_NAME in content.top else FolderSettings()
@@ -297,6 +309,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         raise CollaError(
             "bad_health", "A service's health is checked in one way.", "Choose one of path, tcp and command."
         )
+    kept = overruled(settings.keeps, said.keep, said.writes, said.replicas)
     specification = Specification(
         name=check_name("service", said.name or settings.name or _name_from(path)),
         environment=environment,
@@ -313,11 +326,12 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         public=settings.public if said.public is None else said.public,
         domains=said.domains or settings.domains,
         labels=settings.labels,
+        keeps=keeps_of(kept, environment, path) if kept else None,
     )
     packages = None
     if environment == PROCESS and path.is_dir() and not content.brings_modules:
         packages = packages_wanted(path, content.top, settings.python)
-    warnings = tuple(_warnings(path, content, environment))
+    warnings = tuple(_warnings(path, content, environment, kept is not None))
     return DeployPlan(
         path,
         recognised,
@@ -328,6 +342,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         warnings,
         packages,
         runs_on=said.runs_on or settings.runs_on,
+        keeps_unsaid=(kept or KeepsSettings()).unsaid,
     )
 
 
@@ -547,8 +562,8 @@ def _not_recognised(path: Path, content: Content, environment: str) -> CollaErro
     )
 
 
-def _warnings(path: Path, content: Content, environment: str) -> Iterator[str]:
-    if environment == PROCESS and content.databases:
+def _warnings(path: Path, content: Content, environment: str, keeps: bool) -> Iterator[str]:
+    if environment == PROCESS and content.databases and not keeps:
         names = _some(content.databases)
         yield f"SQLite: {names}. {LOST}"
     if environment == STATIC and content.databases:

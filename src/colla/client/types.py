@@ -289,6 +289,9 @@ class DeployRequest(msgspec.Struct, frozen=True):
     activate: bool = True
     runs_on: tuple[str, ...] = ()
     """As in `RunsOnRequest`. Left out: as the specification names them, or as it is; a new service is any member's to run."""
+    keeps_unsaid: tuple[str, ...] = ()
+    """Which of `writes`, `seats` and `bytes_max` of the specification's `keeps` stay as they are; of a new service, `writes` is then
+    chosen by how many computers can vote. A service that keeps folders goes on keeping them, named again or not."""
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):

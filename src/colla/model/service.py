@@ -42,7 +42,7 @@ WRAPPED_KEY_BYTES = 80
 
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
-_Folder = Annotated[str, Meta(pattern=r"^(/[\w@+-][\w.@+-]{0,127}){1,16}$")]
+_Folder = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
 _Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 

@@ -31,6 +31,7 @@ from colla.model.service import (
     NAMED_MAX,
     REPLICAS_MAX,
     Hidden,
+    Keeps,
     RunsOn,
     SealedSecret,
     Service,
@@ -44,6 +45,8 @@ NOTHING_EXECUTED: Final = "static"
 """The kind of environment of which no program could read a secret."""
 ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
 """The words in which people say who may run a service."""
+VOTERS_FOR_CONSISTENT: Final = 3
+"""With fewer, a consistent service would wait for a person whenever its first computer is off."""
 
 routes = Routes()
 _WRITING = ("not_found", "not_owner", *WRITE_ERRORS)
@@ -246,17 +249,41 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     if body.runs_on:
         specification = msgspec.structs.replace(specification, runs_on=_runs_on_of(call, body.runs_on))
     existing = core.catalogue.by_name(specification.name)
-    if existing is None or existing.owner != core.membership.owner_of(call.core.identity.node):
-        written = await call.ask(CreateService(specification, body.replicas, body.activate))
+    if existing is not None and existing.owner != core.membership.owner_of(core.identity.node):
+        existing = None
+    specification = msgspec.structs.replace(specification, keeps=_keeps(call, specification, existing))
+    replicas = 1 if specification.keeps else body.replicas
+    if existing is None:
+        written = await call.ask(CreateService(specification, replicas, body.activate))
         return _written(call, written, created=True)
     written = await call.ask(ModifyService(existing.id, specification))
     if body.runs_on == (ANY,) and not existing.specification.runs_on.anybody:
         written = await call.ask(EntrustService(existing.id, RunsOn()))
-    if existing.replicas != body.replicas:
-        written = await call.ask(SetReplicas(existing.id, body.replicas))
+    if existing.replicas != replicas:
+        written = await call.ask(SetReplicas(existing.id, replicas))
     if body.activate and not existing.active:
         written = await call.ask(SetActive(existing.id, True))
     return _written(call, written)
+
+
+def _keeps(
+    call: Call[types.DeployRequest], specification: SignedSpecification, existing: Service | None
+) -> Keeps | None:
+    """What the service keeps from now on. A forgotten `--keep` must never cost data: folders are only added."""
+    said, before = specification.keeps, existing.specification.keeps if existing else None
+    if said is None:
+        return before
+    unsaid = [name for name in ("writes", "seats", "bytes_max") if name in call.body.keeps_unsaid]
+    if before is not None:
+        added = [
+            one for one in said.folders if not any(f"{one}/".startswith(f"{old}/") for old in before.folders)
+        ]
+        as_before = {name: getattr(before, name) for name in unsaid}
+        return msgspec.structs.replace(said, folders=(*before.folders, *added), **as_before)
+    if "writes" not in unsaid:
+        return said
+    many = len(call.core.setting.executors()) >= VOTERS_FOR_CONSISTENT
+    return msgspec.structs.replace(said, writes="consistent" if many else "available")
 
 
 @routes.post("services/{name}/activate", *_WRITING)

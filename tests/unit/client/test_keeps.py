@@ -1,0 +1,48 @@
+"""`[keeps]`, `--keep` and `--writes`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from colla.client.deploying import DeployPlan, Said, plan_deploy
+from colla.model.errors import CollaError
+from colla.model.service import Keeps
+
+
+def planned(folder: Path, settings: str, said: Said) -> DeployPlan:
+    (folder / "app.py").write_text("x")
+    (folder / "colla.toml").write_text(settings)
+    return plan_deploy(folder, said)
+
+
+def test_the_caller_adds_folders_and_has_the_last_word(tmp_path: Path) -> None:
+    settings = '[keeps]\nwrites = "consistent"\nseats = 2\nignore = ["logs/"]'
+    said = Said(keep=("./instance/", "/data/inner", ".state"), writes="available", replicas=5)
+    request = planned(tmp_path, settings, said).request_for("00", 1, replicas_held=3)
+    folders = ("/data", "/app/instance", "/app/.state")
+    assert request.specification.keeps == Keeps(folders, "available", 5, ("logs",))
+    assert (request.replicas, request.keeps_unsaid) == (1, ("bytes_max",))
+
+
+def test_what_is_not_said_is_left_to_the_group(tmp_path: Path) -> None:
+    plan = planned(tmp_path, "", Said(keep=(".",)))
+    assert plan.specification.keeps == Keeps(("/app",))
+    assert plan.keeps_unsaid == ("writes", "seats", "bytes_max")
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        *(Said(keep=(folder,)) for folder in ("../up", "/", "/usr/share", "", "a:b", "app.py")),
+        Said(writes="available"),
+        Said(keep=("/data",), writes="fast"),
+        Said(keep=("/data",), replicas=8),
+        Said(keep=("/data",), environment="static"),
+    ],
+)
+def test_what_cannot_be_kept_is_refused_with_advice(tmp_path: Path, said: Said) -> None:
+    with pytest.raises(CollaError) as raised:
+        planned(tmp_path, "", said)
+    assert raised.value.code == "bad_keeps" and raised.value.hint
