@@ -29,6 +29,7 @@ from colla.environments.protocol import (
     EnvironmentInfo,
     ExecOutput,
     ExecRequest,
+    Following,
     FreezeRequest,
     Frozen,
     Handshake,
@@ -435,6 +436,10 @@ class EnvironmentClient:
                 yield line
         except _Gone as error:
             raise EnvironmentFault("environment_gone", f"The environment went away: {error}.") from None
+
+    async def follow(self, replica_id: ReplicaId) -> str:
+        """The socket of its follower. Raises `EnvironmentFault`: `not_running` once it has ended."""
+        return (await self._call("follow", Following, replica=replica_id.hex())).socket
 
     async def stats(self, replica_id: ReplicaId) -> ReplicaStats:
         """What it uses now."""

@@ -40,6 +40,7 @@ from colla.environments.protocol import (
     ExecOutput,
     ExecRequest,
     Exit,
+    Following,
     FreezeRequest,
     Frozen,
     Handshake,
@@ -131,6 +132,14 @@ class Freezing(Protocol):
 
     def freeze(self, request: FreezeRequest) -> AsyncIterator[Frozen]:
         """Tells when it is still, and when that is over. Closing the iterator lets it go on. Raises `EnvironmentFault`."""
+
+
+@runtime_checkable
+class Followed(Protocol):
+    """A `Running` that has a follower on `Place.follower` if it keeps something (capability `follow`)."""
+
+    async def until_laid(self) -> None:
+        """Return once what it keeps is laid: its start period begins only then."""
 
 
 class Driver(Protocol):
@@ -394,6 +403,8 @@ class Replica:
     async def _watch_health(self, running: Running) -> None:
         check = self.record.spec.specification.health
         if self.record.ready_at is None:
+            if self.record.spec.kept and isinstance(running, Followed):
+                await running.until_laid()
             try:
                 async with asyncio.timeout(check.start_period_s):
                     await running.until_listening()
@@ -572,6 +583,12 @@ class Program:
                 raise fault("not_supported", "This environment runs nothing that could read secrets.")
             if spec.data and "data" not in self._driver.info.capabilities:
                 raise fault("not_supported", "What replicas of this environment write does not outlive them.")
+            if spec.kept and "follow" not in self._driver.info.capabilities:
+                raise fault(
+                    "not_supported",
+                    f"A service of the kind {self._driver.info.kind} keeps no folders here.",
+                    "Leave out [keeps], or deploy it as a program or a container on Linux.",
+                )
             self._driver.check(spec, allow_unsandboxed)
             # The task goes on if the caller hangs up: a replica is started wholly or not at all.
             task = self._starting.get(spec.replica)
@@ -697,6 +714,12 @@ class Program:
         if not isinstance(running, Freezing):
             raise fault("not_running", "The replica does not run.")
         return await _stream(request, _lively(running.freeze(wanted)), may_fail=True)
+
+    async def on_follow(self, request: web.Request) -> Answer:
+        replica = self._replica(request.match_info["replica"])
+        if replica.running is None or not replica.record.spec.kept:
+            raise fault("not_running", "The replica does not run, or keeps nothing.")
+        return _json(Following(socket=str(replica.place.follower)))
 
     async def on_stats(self, request: web.Request) -> Answer:
         replica = self._replica(request.match_info["replica"])

@@ -49,6 +49,7 @@ CAPABILITIES: Final[dict[str, str]] = {
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program can be held still for a moment, with all that it has started",
     "data": "a replica's program can be given folders that outlive it",
+    "follow": "what a replica's program keeps is laid before it starts and followed while it runs",
     "secrets": "variables that are secret reach a replica's program, no log or command line, and no file of the environment",
 }
 """What an environment may claim; an agent asks only for what is claimed. Names of one's own begin with `x-`."""
@@ -158,6 +159,10 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     data: dict[str, str] = {}
     """Folders that outlive it, by where its program finds them: their absolute paths on this computer. `COLLA_DATA` tells the first
     one, which is elsewhere where the environment cannot show folders in other places. Capability `data`."""
+    kept: str = ""
+    """Absolute path of the folder in which the environment has what the specification `keeps`: the same for each replica of the service
+    on this computer, of which one runs at a time. The caller never looks into it, but speaks to the follower (call `follow`), and the
+    program starts only once it has. Capability `follow`."""
     labels: dict[str, str] = {}
     """Whatever the caller wants to know again of it; the environment gives it back and understands nothing of it."""
 
@@ -265,6 +270,12 @@ class Frozen(Wire, frozen=True, kw_only=True):
     """Nothing moves any more; or, once the time is over, everything does again."""
 
     still: bool
+
+
+class Following(Wire, frozen=True, kw_only=True):
+    """Where a replica's follower listens, from the replica's start to its end; `bridge/changes.py` says what is spoken there."""
+
+    socket: str
 
 
 class Exit(Wire, frozen=True, kw_only=True):
@@ -426,6 +437,7 @@ def _calls() -> dict[str, Call]:
         Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to the program, nothing more"),
         Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside the program; its output as it comes"),
         Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Hold the program still until the caller hangs up"),
+        Call(name="follow", method="GET", path=f"{one}/follow", answer=Following, capability="follow", summary="Where the follower of what it keeps listens"),
         Call(name="stats", method="GET", path=f"{one}/stats", answer=ReplicaStats, capability="stats", summary="What a replica uses"),
         Call(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), answer=LogLine, streams=True, capability="logs", summary="Lines that the program wrote, after number `after`"),
         Call(name="events", method="GET", path="/v2/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="What happened after event `after` of `instance` (all, if that is another one), then what happens"),

@@ -160,6 +160,8 @@ class Place:
         """Where a program without a sandbox may listen."""
         self.control = endpoint.with_name(endpoint.name + ".ctl")
         """Where the bridge takes commands to run beside its program."""
+        self.follower = endpoint.with_name(endpoint.name + ".fol")
+        """Where the follower of what it keeps listens."""
         self._record = path / "record.json"
 
     def create(self, record: Record) -> None:
@@ -189,6 +191,7 @@ class Place:
         self.endpoint.unlink(missing_ok=True)
         self.app_socket.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
+        self.follower.unlink(missing_ok=True)
         remove_tree(self.scratch)
 
     def delete(self) -> None:
