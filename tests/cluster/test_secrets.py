@@ -74,6 +74,10 @@ async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: l
     await eventually(lambda: answers(group, f"live {FIRST}"), "it runs with its secret")
     await owner.ask(lambda client: client.set_secrets("shop", {"PASSWORD": SECOND}))
     await eventually(lambda: answers(group, f"live {SECOND}"), "the change is everywhere")
+    assert await owner.ask(lambda client: client.secret_values("shop")) == {"PASSWORD": SECOND}
+    for other in others:
+        with pytest.raises(CollaError, match="owner only"):
+            await other.ask(lambda client: client.secret_values("shop"))
     assert betrayals(group) == []
 
     running = await located(owner, "shop")

@@ -151,7 +151,11 @@ class Output:
             report = ApiError(error.code, error.message, error.hint)
             sys.stderr.write(clean_json(msgspec.json.encode(report).decode()) + "\n")
             return
-        self._errors.line(("colla: ", "bold red"), (error.message, ""))
+        # Further lines are indented, so that no text of others passes for a message of its own.
+        first, *more = error.message.split("\n")
+        self._errors.line(("colla: ", "bold red"), (first, ""))
+        for line in more:
+            self._errors.line(("       " + line, ""))
         if error.hint:
             self._errors.line(("       " + error.hint, ""))
 

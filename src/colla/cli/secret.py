@@ -1,4 +1,4 @@
-"""Commands on secrets of services: set, list, take away. Values come from a terminal, a pipe or a file, never as arguments."""
+"""Commands on secrets of services: set, list, show, take away. Values come from a terminal, a pipe or a file, never as arguments."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def set_(
 
 
 async def list_(here: Here, service: ServiceArgument) -> None:
-    """List the secrets of a service: their names, when and by whom they were set. Values are never shown."""
+    """List the secrets of a service: their names, when and by whom they were set. Not their values."""
     async with here.client() as client:
         reports = await client.secrets(service)
     if here.out.json:
@@ -83,6 +83,28 @@ async def list_(here: Here, service: ServiceArgument) -> None:
     )
     if reports and here.out.terminal:
         here.out.note("The computers that the group chose to run it can read them as well.")
+
+
+async def show(
+    here: Here,
+    service: ServiceArgument,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="The secret; else all.")] = None,
+) -> None:
+    """Show secrets of a service of yours, such as the passwords that were generated for it."""
+    async with here.client() as client:
+        values = await client.secret_values(service)
+        elsewhere = [
+            one.name for one in await client.secrets(service) if one.is_set and one.name not in values
+        ]
+    hint = f"`colla secret list {service}` shows which there are, and where they can be read."
+    if name is not None and name not in values:
+        raise CollaError("not_found", f"This computer knows no value of {name}.", hint)
+    if name is not None:
+        here.out.result(values[name], values[name])
+        return
+    here.out.result(values, "\n".join(f"{each}={value}" for each, value in values.items()))
+    if elsewhere:
+        here.out.warn(f"This computer cannot read {list_text(elsewhere)}. {hint}")
 
 
 async def rm(
@@ -212,7 +234,7 @@ async def _report(
 
 def add(app: typer.Typer) -> None:
     """Declare these commands."""
-    secret_app = commands("What a service must know and nobody else: set, list, take away.")
+    secret_app = commands("What a service must know and nobody else: set, list, show, take away.")
     app.add_typer(secret_app, name="secret", rich_help_panel=SERVICES_PANEL)
     examples = (
         "colla secret set shop DATABASE_URL",
@@ -222,4 +244,5 @@ def add(app: typer.Typer) -> None:
     )
     command(secret_app, SERVICES_PANEL, name="set", examples=examples)(set_)
     command(secret_app, SERVICES_PANEL, name="list", examples=("colla secret list shop",))(list_)
+    command(secret_app, SERVICES_PANEL, name="show", examples=("colla secret show wiki",))(show)
     command(secret_app, SERVICES_PANEL, name="rm", examples=("colla secret rm shop MAIL_PASSWORD",))(rm)

@@ -309,6 +309,11 @@ class Client:
         """The secrets of a service that are set or needed. Raises `CollaError("not_found")`."""
         return await self._call("GET", f"services/{_quoted(service)}/secrets", tuple[types.SecretReport, ...])
 
+    async def secret_values(self, service: str) -> dict[str, str]:
+        """The secrets of an own service that this computer can read. Raises `CollaError` (`not_found`, `not_owner`)."""
+        path = f"services/{_quoted(service)}/secret-values"
+        return (await self._call("POST", path, types.SecretValues)).secrets
+
     async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> types.WrittenAnswer:
         """Give secrets of a service new values; its replicas are replaced by ones that have them."""
         path = f"services/{_quoted(service)}/secrets"

@@ -921,6 +921,15 @@ class SecretsRequest(msgspec.Struct, frozen=True):
         return f"SecretsRequest({', '.join(sorted(self.secrets))})"
 
 
+class SecretValues(msgspec.Struct, frozen=True):
+    """Secrets in clear, by their names."""
+
+    secrets: dict[str, str]
+
+    def __repr__(self) -> str:
+        return f"SecretValues({', '.join(sorted(self.secrets))})"
+
+
 class SecretReport(msgspec.Struct, frozen=True):
     """One secret: set, or needed and not set. `computers` could read it from the start: those of the owner and of who set it.
 

@@ -1,4 +1,4 @@
-"""`colla secret`: values come from stdin and files, never from arguments, and are not shown."""
+"""`colla secret`: values come from stdin and files, never from arguments, and are shown only when asked for."""
 
 from __future__ import annotations
 
@@ -55,6 +55,15 @@ def test_set_asks_the_node_and_says_no_value(colla: Colla, node: Any, samples: A
     assert result.exit_code == 0 and "KEY of shop is set, known to 2 computers." in result.stdout
     assert "hush" not in result.output
     assert node.bodies("POST services/shop/secrets") == [{"secrets": {"KEY": "hush"}}]
+
+
+def test_show_gives_one_value_or_all(colla: Colla, node: Any) -> None:
+    node.answer("POST services/shop/secret-values", types.SecretValues({"KEY": "hush"}))
+    node.answer("GET services/shop/secrets", (types.SecretReport("FAR", is_set=True, needed=True),))
+    assert colla("secret", "show", "shop", "KEY").stdout == "hush\n"
+    assert colla("secret", "show", "shop", "FAR").exit_code == 4
+    result = colla("secret", "show", "shop")
+    assert result.stdout == "KEY=hush\n" and "cannot read FAR" in result.stderr
 
 
 def test_an_unknown_service_is_told_how_to_begin(colla: Colla, node: Any, tmp_path: Path) -> None:

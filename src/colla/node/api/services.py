@@ -1,4 +1,4 @@
-"""Routes about services: created, changed, run, found, reached, eliminated; and their secrets, whose values go in and never out."""
+"""Routes about services: created, changed, run, found, reached, eliminated; and their secrets, whose values only their owner is shown."""
 
 from __future__ import annotations
 
@@ -386,6 +386,16 @@ async def _secrets(call: Call[None]) -> tuple[types.SecretReport, ...]:
     reports = [_secret_report(call, secret, needed) for secret in service.secrets]
     reports += [types.SecretReport(name, is_set=False, needed=True) for name in service.lacking]
     return tuple(sorted(reports, key=lambda report: report.name))
+
+
+@routes.post("services/{name}/secret-values", "not_found", "not_owner")
+async def _secret_values(call: Call[None]) -> types.SecretValues:
+    """The values of those secrets of an own service that this computer can read."""
+    core, service = call.core, call.service()
+    if service.owner != core.membership.owner_of(core.identity.node):
+        text = f"The secrets of {service.name} are shown to its owner only."
+        raise CollaError("not_owner", text, f"Ask {core.member_name(service.owner)}.")
+    return types.SecretValues({name: value.text for name, value in core.keyring.reveal(service.id)})
 
 
 @routes.post(
