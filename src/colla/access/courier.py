@@ -32,6 +32,7 @@ from colla.access.interface import (
     TunnelError,
     Tunnels,
 )
+from colla.access.translation import Translation
 from colla.model.ids import ReplicaId, ServiceId
 
 FAILED_MAX = 1024
@@ -337,7 +338,7 @@ class UploadFailed(ConnectionError):
 class Parcel:
     """A request as replicas get it. `body` is whole and small, or else `upload` streams it."""
 
-    __slots__ = ("asks", "body", "head", "method", "name", "replayable", "upgrade", "upload")
+    __slots__ = ("asks", "body", "head", "method", "name", "replayable", "translation", "upgrade", "upload")
 
     def __init__(
         self,
@@ -351,10 +352,12 @@ class Parcel:
         replayable: bool = True,
         upgrade: bool = False,
         asks: Asks = NOBODY,
+        translation: Translation | None = None,
     ) -> None:
         self.asks = asks
         self.method = method
-        self.head = encode_request(method, target, headers)
+        self.translation = translation
+        self.head = encode_request(method, target, translation.request(headers) if translation else headers)
         self.name = name
         """The host name by which the service is located again."""
         self.body = body

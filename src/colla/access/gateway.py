@@ -65,6 +65,7 @@ from colla.access.interface import (
     listen,
     listen_as_localhost,
 )
+from colla.access.translation import Translation, links_to
 from colla.model.errors import CollaError
 from colla.model.ids import short
 
@@ -385,11 +386,12 @@ async def parcel_of(
     asks: Asks,
     proxied: bool,
     authorization: bool = True,
+    home: str | None = None,
 ) -> Parcel:
     """The request as replicas shall get it; reads its body when that is small.
 
     `name` locates the service again, `proxied` says that the sender is a proxy whose forwarding headers count.
-    Without `authorization` that header was for the gateway, and stays here.
+    Without `authorization` that header was for the gateway, and stays here. `home` is where the program believes itself.
     Raises `Refused`, or `UploadFailed` when the client breaks off.
     """
     upgrade = wants_websocket(request)
@@ -415,7 +417,16 @@ async def parcel_of(
         replayable=upload is None and _is_repeatable(request),
         upgrade=upgrade,
         asks=asks,
+        translation=_translation(request, host, home) if home else None,
     )
+
+
+def _translation(request: web.BaseRequest, host: str, home: str) -> Translation | None:
+    if home.endswith(f"://{host}"):
+        return Translation(home, home) if home.startswith("https:") else None
+    # Anybody may claim the scheme: it shapes only the answer that they get themselves.
+    scheme = "https" if request.headers.get("X-Forwarded-Proto") == "https" else "http"
+    return Translation(home, f"{scheme}://{host.strip()}")
 
 
 def _is_repeatable(request: web.BaseRequest) -> bool:
@@ -568,20 +579,24 @@ TUNNELLED_BYTES_MAX = 256 * 1024
 PIECE_BYTES = 64 * 1024
 
 
-async def give(request: web.BaseRequest, attempt: Attempt, extra: Headers) -> web.StreamResponse:
+async def give(
+    request: web.BaseRequest, attempt: Attempt, extra: Headers, translation: Translation | None = None
+) -> web.StreamResponse:
     """Pass the answer on, with `extra` headers.
 
     When it breaks off midway the client's connection is closed, and `attempt.failure` says why if the replica did it.
     """
     head = attempt.head
     assert head is not None
-    headers = head.headers + extra
+    headers = (translation.answer(head) if translation else head.headers) + extra
+    page = translation.page if translation and translation.changes_body(head) else None
     if not any(name.lower() == "server" for name, _ in headers):
         headers.append(("Server", "colla"))
     if attempt.phase is Phase.WHOLE:
         # The replica is free again before the client, however slow, has read a byte.
         attempt.end()
-        return web.Response(status=head.status, reason=head.reason, headers=headers, body=attempt.kept)
+        body = page(attempt.kept, last=True) if page else attempt.kept
+        return web.Response(status=head.status, reason=head.reason, headers=headers, body=body)
     if head.status == 101:
         return await _switch(request, attempt, headers)
     response = web.StreamResponse(status=head.status, reason=head.reason, headers=headers)
@@ -591,8 +606,8 @@ async def give(request: web.BaseRequest, attempt: Attempt, extra: Headers) -> we
         response.force_close()
     try:
         async for piece in attempt.pieces_from_now_on():
-            await _write(response, piece)
-        await response.write_eof()
+            await _write(response, page(piece, last=False) if page else piece)
+        await response.write_eof(page(b"", last=True) if page else b"")
     except ConnectionError:
         _cut_off(request, response)
     return response
@@ -714,6 +729,10 @@ LOG_EVERY_S = 10.0
 """The same failure is logged once in so many seconds, with the number of those in between."""
 QUESTIONS_MAX = 16
 """How many names are asked of the group at once; others count as unknown until one is answered."""
+LOOK_S = 3.0
+LOOKED_S = 30.0
+REDIRECTS_MAX = 4
+"""How long a front page is waited for to see its links, how long that is remembered, and how far it is followed."""
 
 ENTER_PATH = "/.colla/enter"
 """Where a browser shows the code for which it gets a session. No program ever sees it."""
@@ -768,6 +787,7 @@ class Gateway:
         self._clients: dict[Door, _Clients] = {}
         self._unknown: OrderedDict[str, float] = OrderedDict()
         self._questions = 0
+        self._looked: dict[str, bool] = {}
         self._logged: dict[str, tuple[float, int]] = {}
 
     async def listen(self, door: Door) -> int:
@@ -829,6 +849,41 @@ class Gateway:
         more = f" ({count} more since the last such line)" if count else ""
         _log.info("undelivered: %s%s", what.removesuffix(": "), more)
 
+    async def links_home(self, host_name: str) -> bool:
+        """Whether the service's front page, asked for as the member, is seen to name its home address in full."""
+        located = self._resolver.locate(host_name)
+        if located is None or not located.home or not located.locations:
+            return False
+        if host_name not in self._looked:
+            self._looked[host_name] = False
+            asyncio.get_running_loop().call_later(LOOKED_S, self._looked.pop, host_name)
+            try:
+                async with asyncio.timeout(LOOK_S):
+                    page = await self._front_page_of(located, located.home)
+                self._looked[host_name] = links_to(located.home, page)
+            except (Undelivered, OSError) as error:
+                _log.debug("the front page of %s was not seen: %r", host_name, error)
+        return self._looked[host_name]
+
+    async def _front_page_of(self, located: Located, home: str) -> bytes:
+        """Its beginning. Raises `Undelivered`, `ConnectionError`."""
+        scheme, _, host = home.partition("://")
+        target, headers = "/", [("Host", host), ("X-Forwarded-Proto", scheme), ("Accept", "text/html")]
+        for _step in range(REDIRECTS_MAX):
+            parcel = Parcel("GET", target, headers, name=located.name, asks=ITS_MEMBER)
+            attempt = await self._courier.carry(parcel, located)
+            try:
+                assert attempt.head is not None
+                onward = [value for name, value in attempt.head.headers if name.lower() == "location"]
+                if not onward:
+                    return attempt.kept or await anext(attempt.pieces_from_now_on(), b"")
+            finally:
+                attempt.end()
+            target = onward[0].removeprefix(home)
+            if not _TARGET.fullmatch(target):
+                break
+        return b""
+
     # -- one request
 
     async def _handle(self, door: Door, request: web.BaseRequest) -> web.StreamResponse:
@@ -856,7 +911,9 @@ class Gateway:
             member = not door.public_only and stranger is None
             located, name = await self._find(door, means, stranger)
             asks, proxied = ITS_MEMBER if member else NOBODY, (request.remote or "") in door.proxies
-            parcel = await parcel_of(request, target, hosts[0], name, asks=asks, proxied=proxied)
+            parcel = await parcel_of(
+                request, target, hosts[0], name, asks=asks, proxied=proxied, home=located.home
+            )
             return await self._carry(request, parcel, located, [])
         except Refused as refused:
             if refused.notice is NOT_LET_IN and (entrance := self._entrance(request, means)):
@@ -885,7 +942,7 @@ class Gateway:
         try:
             if parcel.asks == ITS_MEMBER:
                 extra = [*extra, ("X-Colla-Replica", short(attempt.location.replica))]
-            answer = await give(request, attempt, extra)
+            answer = await give(request, attempt, extra, parcel.translation)
             if attempt.failure is None:
                 self.counts.delivered += 1
             else:

@@ -243,7 +243,14 @@ class HouseGateway(Gateway):
         self._under_way[transport] = password
         try:
             parcel = await parcel_of(
-                request, target, host, name, asks=asks, proxied=_by_https(request), authorization=not typed
+                request,
+                target,
+                host,
+                name,
+                asks=asks,
+                proxied=_by_https(request),
+                authorization=not typed,
+                home=located.home,
             )
             return await self._carry(request, parcel, located, apart)
         finally:

@@ -123,6 +123,8 @@ class Located(msgspec.Struct, frozen=True):
     """Both as its specification says."""
     keeps: bool = False
     """Whether it keeps data: then nothing that writes is ever repeated."""
+    home: str | None = None
+    """The address at which its program believes itself."""
 
 
 class ListedService(msgspec.Struct, frozen=True):

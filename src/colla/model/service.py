@@ -274,6 +274,8 @@ class Specification(msgspec.Struct, frozen=True):
     """Other sites whose pages may ask it through a member's browser, as that member."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
     """The ways into its `programs`. The first that is not UDP is where the service's name leads, and what `health` looks at."""
+    home: _Origin | None = None
+    """The one address at which its program believes itself: gateways translate between it and the one that was asked for."""
 
     @property
     def services_used(self) -> tuple[str, ...]:

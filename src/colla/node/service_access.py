@@ -143,6 +143,7 @@ class NodeResolver:
             public=service.specification.public,
             raw=service.specification.raw,
             origins=service.specification.origins,
+            home=service.specification.home,
             keeps=service.specification.keeps is not None,
         )
 
@@ -291,6 +292,10 @@ class GatewayDoors:
     def house(self) -> HouseDoor | None:
         """The contributed door, if there is one that takes passes."""
         return self._contributed if isinstance(self._contributed, HouseDoor) else None
+
+    async def links_home(self, host_name: str) -> bool:
+        """Whether the service's front page is seen to name its home address in full."""
+        return await self._own.links_home(host_name)
 
     def entrance(self, host_name: str = "") -> str:
         """An address that lets one browser in, once and soon, and leads it to the service, or to the page."""
