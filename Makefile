@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos lies paper scale hunt soak lock clean
+.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos chaos-data lies paper scale hunt soak lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -60,6 +60,9 @@ fuzz: $(INSTALLED) ## feed hostile bytes to everything that reads bytes from oth
 
 chaos: $(INSTALLED) ## random scenarios in virtual time, every safety check on (ARGS="--count 20000 --budget 1h")
 	@nice -n 19 $(BIN)/python -m lab chaos $(ARGS)
+
+chaos-data: $(INSTALLED) ## the same with services that keep data: no confirmed note may be lost (ARGS="--count 20000")
+	@nice -n 19 $(BIN)/python -m lab data $(ARGS)
 
 lies: $(INSTALLED) ## a member's node, changed in every message, against a service of others (SEEDS=1000)
 	@COLLA_LIAR_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_changed_node.py $(ARGS)

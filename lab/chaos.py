@@ -750,22 +750,50 @@ async def chaos(
     ones with contention. Safety is checked after every step. Failures are written with their story and their scenario,
     and `python -m lab run` runs one again and reduces it. Fails if anything was violated.
     """
+    await hunt(here, options, count, out, Hunt("chaos", compose, run_seed, summary))
+
+
+class Hunt(msgspec.Struct, frozen=True):
+    """One kind of random scenarios: how a seed is composed and run, and what is told of many."""
+
+    name: str
+    compose: Callable[[int], Scenario]
+    run: Callable[[Seed], Outcome]
+    summary: Callable[[Sequence[Outcome]], Table]
+
+
+async def hunt(here: Here, options: Options, count: int, out: Path, kind: Hunt) -> None:
+    """Run so many seeds, or what is left of them, and show what was found. Raises `CollaError("violated")`."""
 
     def note_failure(case: Seed, result: Outcome) -> None:
         if result.failed:
             failures = out / "failures"
             failures.mkdir(parents=True, exist_ok=True)
             (failures / f"{case.seed}.txt").write_text(result.report, encoding="utf-8")
-            (failures / f"{case.seed}.toml").write_text(write_scenario(compose(case.seed)), encoding="utf-8")
+            (failures / f"{case.seed}.toml").write_text(
+                write_scenario(kind.compose(case.seed)), encoding="utf-8"
+            )
             here.out.warn(f"seed {case.seed}: {result.why}")
 
     cases = [Seed(seed) for seed in range(options.seed, options.seed + count)]
-    kept = out / "chaos.jsonl"
+    kept = out / f"{kind.name}.jsonl"
     outcome = await carry_out(
-        here, options, "random scenarios", cases, run_seed, Outcome, heading("chaos", {}), kept, note_failure
+        here,
+        options,
+        "random scenarios",
+        cases,
+        kind.run,
+        Outcome,
+        heading(kind.name, {}),
+        kept,
+        note_failure,
     )
     results = [result for _, result in outcome.results]
-    tables = {"chaos": summary(results), "acts": acts_table(results), "failures": failures_table(results)}
+    tables = {
+        kind.name: kind.summary(results),
+        "acts": acts_table(results),
+        "failures": failures_table(results),
+    }
     for name, table in zip(("summary", "acts", "failures"), tables.values(), strict=True):
         write_csv(out / f"{name}.csv", table)
     show(here, tables)
@@ -774,7 +802,7 @@ async def chaos(
         raise CollaError(
             "violated",
             f"{failed} of {len(results)} scenarios failed.",
-            f"Their stories are in {out / 'failures'}; {RUN} --seed SEED runs one again.",
+            f"Their stories are in {out / 'failures'}; {RUN} SEED.toml --seed SEED runs one again.",
         )
 
 

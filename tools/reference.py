@@ -39,6 +39,7 @@ from colla.node.settings import AttachedProgram, Peer, Settings
 from colla.sim.network import Line
 from colla.sim.scenario import AnyAct, FirstService, NodeGives, PresencePattern, Scenario
 from colla.sim.scenario_acts import Gives
+from colla.sim.seats import Habit
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = ("docs/reference", "docs/decisions/index.md")
@@ -374,7 +375,9 @@ def notices() -> str:
 
 def scenario_keys() -> str:
     """The keys of a scenario file, each struct with what it says of itself."""
-    return "\n".join(map(struct_section, (Scenario, FirstService, NodeGives, Gives, PresencePattern, Line)))
+    return "\n".join(
+        map(struct_section, (Scenario, FirstService, NodeGives, Gives, PresencePattern, Line, Habit))
+    )
 
 
 def scenario_acts() -> str:

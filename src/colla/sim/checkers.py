@@ -98,7 +98,8 @@ class Account:
 class SafetyChecks(Observer):
     """All of them, for one group. Made once, before anything interesting happens."""
 
-    def __init__(self, group: SimGroup) -> None:
+    def __init__(self, group: SimGroup, *, dear: bool = True) -> None:
+        """`dear`: also what is looked at now and then."""
         self.group = group
         self.checked = 0
         self.faults_expected = False
@@ -112,7 +113,8 @@ class SafetyChecks(Observer):
                 record = parse_record(signed)
                 self._records.setdefault(record.log.id, {})[record.digest] = record
         group.observers.append(self)
-        group.world.after(LOOK_EVERY_S, self._look)
+        if dear:
+            group.world.after(LOOK_EVERY_S, self._look)
 
     # -- computer.Observer ----------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -30,6 +31,7 @@ from colla.core.contract.effects import (
     Notify,
     Persist,
     Refusal,
+    SeatEffect,
     Send,
     StopReplica,
     SurveyReplicas,
@@ -41,6 +43,7 @@ from colla.core.contract.events import (
     DialSlow,
     EnvironmentsChanged,
     Event,
+    LaunchFailed,
     LinkClosed,
     LinkOpened,
     MessageReceived,
@@ -62,6 +65,7 @@ from colla.sim.environment import Environment
 from colla.sim.network import HOME, RELAY_PREFIX, Home, Line, Nat, Network, Relay, SimLinks
 from colla.sim.node_process import Process
 from colla.sim.objects import Objects
+from colla.sim.seats import Kept, Seats
 from colla.sim.world import Clock, World
 
 PRODUCT = Config()
@@ -219,6 +223,9 @@ class Observer:
     def will_step(self, computer: Computer, event: Event) -> None: ...
     def stepped(self, computer: Computer, event: Event, effects: list[Effect]) -> None: ...
     def performed(self, computer: Computer, effect: Effect) -> None: ...
+    def seat_changed(
+        self, computer: Computer, service: ServiceId, before: Kept, *, by_fault: bool
+    ) -> None: ...
 
 
 class Settings(msgspec.Struct):
@@ -276,10 +283,12 @@ class Computer:
         self.links: SimLinks | None = None
         self.notices: deque[tuple[float, Notice]] = deque(maxlen=NOTICES_MAX)
         self.disk = Disk(world, world.random(f"disk/{name}"))
-        self.environment = Environment(world, world.random(f"environment/{name}"), self.post)
+        self.seats = Seats(self, find)
+        tell = partial(self.seats.after_last_cut, self.post)
+        self.environment = Environment(world, world.random(f"environment/{name}"), tell)
         self.objects = Objects(world, network, self.disk, self, find, self.post)
         self.whereabouts = Whereabouts(self)
-        self._observers = observers
+        self.observers = observers
         self._asked: dict[int, Asked] = {}
         self._requests = 0
         network.plug_in(address, self)
@@ -369,6 +378,7 @@ class Computer:
         self.links.die()
         self.disk.crash()
         self.objects.crash()
+        self.seats.crash()
         self.process = self.links = None
         self.whereabouts.ended()
         for asked in list(self._asked.values()):
@@ -383,6 +393,7 @@ class Computer:
             # To everybody else this is another, older disk.
             self.wiped += 1
         self.environment.power_off()
+        self.seats.programs.clear()
         self.powered = self.asleep = False
         self.network.changed()
 
@@ -399,6 +410,7 @@ class Computer:
             self.kill()
             if not keep_replicas:
                 self.environment.power_off()
+                self.seats.programs.clear()
 
     def stall(self, seconds: float) -> None:
         """The process has no time for its loop (a starved computer); packets still reach it."""
@@ -424,15 +436,17 @@ class Computer:
 
     def wipe(self) -> None:
         """The disk is replaced by an empty one; the settings with the node's key are kept. Kills the node."""
+        self.restore_disk(Durable({}, {}), {})
+
+    def restore_disk(
+        self, durable: Durable, objects: dict[ObjectId, int], seats: dict[ServiceId, Kept] | None = None
+    ) -> None:
+        """An old copy of the disk comes back. Kills the node."""
         self.power_off()
         self.wiped += 1
-        self.disk.restore(Durable({}, {}))
-        self.objects.wipe()
-
-    def restore_disk(self, durable: Durable, objects: dict[ObjectId, int]) -> None:
-        """An old copy of the disk comes back. Kills the node."""
-        self.wipe()
         self.disk.restore(durable)
+        self.seats.restore(seats or {})
+        self.objects.wipe()
         for object_id, size_bytes in objects.items():
             self.objects.put(object_id, size_bytes)
 
@@ -524,18 +538,18 @@ class Computer:
             self.world.after(ROOM_CHECK_S, self._watch_room, reading)
 
     def persist(self, effect: Persist, done: Callable[[Outcome], None]) -> None:
-        for observer in self._observers:
+        for observer in self.observers:
             observer.performed(self, effect)
         names = b",".join(str(type(write).__name__).encode() for write in effect.writes)
         self.world.trace.record(self.world.now_s, b"p", self.node, names)
         self.disk.persist(effect, done)
 
     def will_step(self, event: Event) -> None:
-        for observer in self._observers:
+        for observer in self.observers:
             observer.will_step(self, event)
 
     def stepped(self, event: Event, effects: list[Effect]) -> None:
-        for observer in self._observers:
+        for observer in self.observers:
             observer.stepped(self, event, effects)
 
     def restarted(self, why: str) -> None:
@@ -549,7 +563,7 @@ class Computer:
         self.post(EnvironmentsChanged(self._kinds()))
 
     def perform(self, effect: Effect) -> None:
-        for observer in self._observers:
+        for observer in self.observers:
             observer.performed(self, effect)
         links, process = self.links, self.process
         if links is None or process is None:
@@ -580,11 +594,15 @@ class Computer:
     def _long(self, process: Process, effect: Effect) -> None:
         self.world.trace.record(self.world.now_s, b"l", self.node, type(effect).__name__.encode())
         match effect:
+            case SeatEffect(service=service):
+                self.seats.of(service).perform(effect)
+            case LaunchReplica() if effect.specification.keeps is not None and not self.seats.lay(effect):
+                process.post(LaunchFailed(effect.id, effect.replica, "this computer does not hold the pen"))
             case LaunchReplica():
                 has_object = self.objects.read(effect.specification.object)
                 self.environment.launch(effect, has_object, process.post)
             case StopReplica():
-                self.environment.stop(effect, process.post)
+                self.environment.stop(effect, partial(self.seats.after_last_cut, process.post))
             case SurveyReplicas():
                 self.environment.survey(effect, process.post)
             case FetchObject():

@@ -151,6 +151,8 @@ def _replicas(group: SimGroup, members: list[Computer], service: Service) -> lis
     held = any(service.specification.object in one.objects.sizes for one in members)
     # Without its object nothing can be started; what runs goes on.
     wanted = min(service.replicas, len(here) + sum(_has_room(one) for one in may if one not in here))
+    if service.specification.keeps is not None:
+        wanted = min(wanted, 1)
     if not held:
         # Replicas of the version before may go on, but no more of them than are asked for.
         wanted = len(sound) if len(here) <= service.replicas else service.replicas

@@ -75,6 +75,12 @@ class Disk:
         if not self._flushing:
             self._flush()
 
+    def flush_s(self) -> float:
+        """How long a flush takes that begins now."""
+        speed = self.speed
+        seconds = speed.flush_s + (self._rng.expovariate(1 / speed.flush_s) if speed.flush_s else 0.0)
+        return seconds + speed.slow_s if self._rng.random() < speed.slow_share else seconds
+
     # -- what happens to it ---------------------------------------------------------------------------------
 
     def crash(self, *, power: bool = False) -> bool:
@@ -129,11 +135,7 @@ class Disk:
     def _flush(self) -> None:
         count = min(len(self._waiting), COMMIT_MAX)
         self._flushing = [self._waiting.popleft() for _ in range(count)]
-        speed = self.speed
-        seconds = speed.flush_s + (self._rng.expovariate(1 / speed.flush_s) if speed.flush_s else 0.0)
-        if self._rng.random() < speed.slow_share:
-            seconds += speed.slow_s
-        self._world.after(seconds, self._flushed, self._life)
+        self._world.after(self.flush_s(), self._flushed, self._life)
 
     def _flushed(self, life: int) -> None:
         if life != self._life:

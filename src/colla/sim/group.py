@@ -32,7 +32,7 @@ from colla.model.ids import GroupId, LogId, MemberId, NodeId, ObjectId, ServiceI
 from colla.model.keys import SecretKey
 from colla.model.location import NO_BALLOT
 from colla.model.record import TOPIC_MEMBERSHIP, Log, Payload, Stamp, encode_body, parse_record, sign_record
-from colla.model.service import SignedSpecification
+from colla.model.service import Keeps, SignedSpecification
 from colla.sim.computer import PRODUCT, Asked, Computer, Observer, Settings
 from colla.sim.network import HOME, Home, Line, Network, OneWay, Partition, Rule
 from colla.sim.world import Clock, World
@@ -355,11 +355,12 @@ class SimGroup:
         at: Computer | None = None,
         object_bytes: int = OBJECT_BYTES,
         active: bool = True,
+        keeps: Keeps | None = None,
     ) -> ServiceId:
         """Put the object, have it copied, create and activate the service; returns when that is acknowledged."""
         computer = at or self.first_up()
-        creation = self.creation(name, computer, replicas, object_bytes, active)
-        specification = creation.specification
+        specification = msgspec.structs.replace(self.specification(name, computer, object_bytes), keeps=keeps)
+        creation = CreateService(specification, replicas, active)
         computer.put_object(specification.object, object_bytes)
         placed = self.answer(computer, PlaceObject(specification.object, object_bytes))
         assert isinstance(placed, ObjectPlaced), placed

@@ -89,6 +89,7 @@ class Process:
         self._failed_s = float("-inf")
         self._still_since_s: float | None = None
         self._still = 0
+        self._put_off: deque[Callable[[], None]] = deque()
 
     def start(self) -> None:
         """Begin to live."""
@@ -144,6 +145,15 @@ class Process:
             if generation == self._generation:
                 self._step(TimerDue(timer, self._clock.boot_s() - at_s))
         self._release()
+        while self._put_off and self.alive and not self._still:
+            self._put_off.popleft()()
+
+    def when_going(self, call: Callable[[], None]) -> None:
+        """Work of the process beside its agents: now, or when it goes on, or never if it is dead."""
+        if self.alive and self._still:
+            self._put_off.append(call)
+        elif self.alive:
+            call()
 
     # -- events ---------------------------------------------------------------------------------------------
 

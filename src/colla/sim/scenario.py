@@ -24,12 +24,17 @@ from msgspec import Meta
 from colla.core.contract.bounds import Config
 from colla.core.contract.views import Election
 from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.keeping import Writes
+from colla.model.service import Keeps
 from colla.sim.checkers import SafetyChecks, Violation
 from colla.sim.consistency import members_of, settle
 from colla.sim.group import GIVES, Failed, SimGroup, gather
 from colla.sim.network import HOME, Line, Nat
+from colla.sim.notes import PEACE_WITHIN_S, Clients
 from colla.sim.scenario_acts import (
+    PARTS,
     Act,
+    Activate,
     AnyAct,
     Create,
     Gives,
@@ -37,18 +42,22 @@ from colla.sim.scenario_acts import (
     NodeName,
     PowerOff,
     ReplicaCount,
+    SeatCount,
     Seconds,
     ServiceName,
     Stage,
     Stop,
     Suspend,
+    TakeOver,
 )
+from colla.sim.seats import Habit
 
 NODES_MAX = 64
 CONSISTENT_WITHIN_S = 180.0
 """Longer than any pause that the mechanisms take: backing off and trimming take up to a minute each."""
 MEETING_S = 1.5
 """Those who joined know each other, and the first services run, after this time."""
+PERSON_COMES_S = 10.0
 
 DAYS_OF_WEEK = 7
 WORKING_DAYS = 5
@@ -131,11 +140,16 @@ class SharedHome(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class FirstService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service that runs before anything happens, deployed at its owner's computer."""
+    """A service that runs before anything happens, deployed at its owner's computer. With `writes` it keeps data on so many
+    `seats`, and clients add notes to it all the time. One that is not `active` waits for an act.
+    """
 
     name: ServiceName
     replicas: ReplicaCount = 1
     node: NodeName = "n0"
+    active: bool = True
+    writes: Writes | None = None
+    seats: SeatCount = 3
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -144,6 +158,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     `nodes` computers (`n0`, `n1`, …) of one member each found and join; at `ends_s` every fault ends, and within
     `consistent_within_s` after that the group must be consistent and stay so for `stays_s`. `config` changes bounds
     and intervals by their name in `core/contract/bounds`, such as `presence.silence_s`.
+
+    Programs that keep data have that `habit`, and get a note about every `write_every_s`. Acts may then name the `writer`, and
+    `second` and `third` for the others with the newest data. With `data_only` the run ends as soon as the data are at peace.
     """
 
     story: str = ""
@@ -159,6 +176,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ends_s: Seconds = 30.0
     consistent_within_s: Seconds = CONSISTENT_WITHIN_S
     stays_s: Seconds = 5.0
+    habit: Habit = Habit()
+    write_every_s: Seconds = 0.5
+    data_only: bool = False
 
     def all_acts(self, rng: Random) -> list[Act]:
         """The acts and what the patterns of presence come to, in order of time."""
@@ -230,6 +250,7 @@ def problems_of(scenario: Scenario) -> Iterator[str]:
     """Names that lead nowhere, each with the key it stands at."""
     nodes = {f"n{number}": None for number in range(scenario.nodes)}
     nodes |= {act.node: None for act in scenario.acts if isinstance(act, Join)}
+    nodes |= dict.fromkeys(PARTS if any(service.writes for service in scenario.services) else ())
     services = {service.name: None for service in scenario.services}
     services |= {act.service: None for act in scenario.acts if isinstance(act, Create)}
     named: list[tuple[str, tuple[str, ...], tuple[str, ...]]] = [
@@ -269,6 +290,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """How a run went. `why` is its failure in one line; `report` has the story. Times in virtual seconds.
 
     `acts`: how many of each kind found something to do. `consistent_s`: from the end of all faults until consistent.
+    Of services that keep data: `notes` that were confirmed, `pens` that were granted, `branches` at the end.
     """
 
     seed: int
@@ -283,6 +305,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     consistent_s: float | None = None
     writes: int = 0
     trace: str = ""
+    notes: int = 0
+    pens: int = 0
+    branches: int = 0
 
     @property
     def failed(self) -> bool:
@@ -304,8 +329,9 @@ class Play:
             seed, scenario.election, scenario.configuration(), line=scenario.line, replay=replay
         )
         gather(self.group, scenario.nodes)
-        self.checks = SafetyChecks(self.group)
+        self.checks = SafetyChecks(self.group, dear=not scenario.data_only)
         self.stage = Stage(self.group)
+        self.stage.write_every_s = scenario.write_every_s
         self.consistent_s: float | None = None
 
     def run(self) -> None:
@@ -313,10 +339,28 @@ class Play:
         self.form()
         self.act()
         self.stage.peace()
+        peace_s = self.stage.now_s
+        for name, clients in self.stage.clients.items():
+            self._settle_data(name, clients)
+        self.consistent_s = self.stage.now_s - peace_s
+        if self.scenario.data_only:
+            return
         within_s = self.scenario.consistent_within_s
         took_s = settle(self.group, within_s, self.checks, self.scenario.stays_s)
         self.group.until(lambda: not self.unlike(), within_s, "(e) all hold the same records, and belong")
-        self.consistent_s = took_s
+        self.consistent_s += took_s
+
+    def _settle_data(self, name: str, clients: Clients) -> None:
+        """The owner wants the service to run. Only where a disk was lost may it wait for a person to take over."""
+        stage = self.stage
+        held = [one.core.catalogue.service(clients.service) for one in self.group.up()]
+        if any(service is not None and not service.active for service in held):
+            clients.settled(PERSON_COMES_S)
+            stage.perform(Activate(at_s=0.0, service=name))
+        if clients.disk_lost and clients.settled(PEACE_WITHIN_S / 2) is None and not clients.holders():
+            heir = max(self.group.up(), key=lambda one: one.seats.kept(clients.service).position)
+            stage.perform(TakeOver(at_s=0.0, service=name, to=heir.name))
+        clients.settle()
 
     def form(self) -> None:
         """All meet, the first services are deployed; then everybody gives what they give."""
@@ -333,11 +377,16 @@ class Play:
         if homes:
             self._remember_founder()
         for computer in group.computers:
+            computer.seats.habit = scenario.habit
             computer.start()
         group.run(MEETING_S)
         for service in scenario.services:
             computer = group[int(service.node[1:])]
-            stage.created(service.name, group.deploy(service.name, service.replicas, computer), computer)
+            keeps = None if service.writes is None else Keeps(writes=service.writes, seats=service.seats)
+            deployed = group.deploy(
+                service.name, service.replicas, computer, active=service.active, keeps=keeps
+            )
+            stage.created(service.name, deployed, computer, keeps)
         for one in scenario.contributions:
             computer = group[int(one.node[1:])]
             computer.contribute(one.gives.applied_to(GIVES))
@@ -386,7 +435,7 @@ class Play:
 
     def outcome(self, verdict: Ending, why: str = "", report: str = "") -> Outcome:
         """What there is to tell."""
-        network = self.group.network
+        network, clients = self.group.network, self.stage.clients.values()
         return Outcome(
             seed=self.group.world.seed,
             verdict=verdict,
@@ -400,6 +449,9 @@ class Play:
             consistent_s=self.consistent_s,
             writes=len(self.checks.acknowledged),
             trace=self.group.world.trace.digest(),
+            notes=sum(len(one.confirmed) for one in clients),
+            pens=sum(len(one.pens) for one in clients),
+            branches=sum(len(one.branches()) for one in clients),
         )
 
     def report(self, failure: str) -> str:

@@ -15,7 +15,19 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from colla.core.contract.effects import Effect, LaunchReplica, Persist, Send
+from colla.core.contract.effects import (
+    Effect,
+    FeedSeats,
+    FenceSeat,
+    FetchState,
+    FollowPen,
+    HoldPen,
+    LaunchReplica,
+    Persist,
+    PutAside,
+    Send,
+    StoreCell,
+)
 from colla.core.contract.events import Request
 from colla.core.contract.roles import Role
 from colla.core.members.requests import (
@@ -30,18 +42,22 @@ from colla.core.members.requests import (
 from colla.core.members.tickets import TicketText, read_ticket
 from colla.core.objects.names import Named
 from colla.core.objects.requests import NameObject, PlaceObject
+from colla.core.services.keeping import requests as keeping
 from colla.core.services.requests import EliminateService, ModifyService, SetActive, SetReplicas, Written
 from colla.core.talk.happenings import PublishEvent
 from colla.core.talk.letters import SendMessage
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import ObjectId, ServiceId, digest
+from colla.model.keeping import Writes
 from colla.model.keys import SecretKey
+from colla.model.service import Keeps
 from colla.sim import network
-from colla.sim.computer import Asked, Computer
+from colla.sim.computer import Asked, Computer, Observer
 from colla.sim.disk import USUAL, DiskSpeed
 from colla.sim.environment import WELL_BEHAVED, Behaviour
 from colla.sim.group import SimGroup
 from colla.sim.network import PASS, Line, Parcel, Partition, Rule, Verdict
+from colla.sim.notes import Clients
 
 POLL_S = 0.05
 """How often it is looked whether a request was answered."""
@@ -50,6 +66,9 @@ Seconds = Annotated[float, Meta(ge=0.0, le=86_400.0)]
 Share = Annotated[float, Meta(ge=0.0, le=1.0)]
 NodeName = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9]{0,15}$")]
 """`n0`, `n1`, … for those who are there from the beginning; any other name for one who joins."""
+PARTS = ("writer", "second", "third")
+"""Stand in acts for who had the pen of the first service that keeps data last, and for the others, the newest data first."""
+SeatCount = Annotated[int, Meta(ge=1, le=7)]
 ServiceName = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9]{0,30}$")]
 ReplicaCount = Annotated[int, Meta(ge=0, le=64)]
 EffectNumber = Annotated[int, Meta(ge=0, le=100_000)]
@@ -158,6 +177,9 @@ class Stage:
         self.services: dict[str, ServiceId] = {}
         self.owners: dict[str, str] = {}
         """The computer at which each service was created, by name."""
+        self.clients: dict[str, Clients] = {}
+        """Of each service that keeps data."""
+        self.write_every_s = 0.5
         self.creating: dict[str, None] = {}
         self.left: dict[str, None] = {}
         """The computers that left for good."""
@@ -181,6 +203,7 @@ class Stage:
 
     def perform(self, act: Act) -> None:
         """Its time has come."""
+        act = self._cast(act)
         done = act.do(self)
         if done:
             self.acts[act.kind] = self.acts.get(act.kind, 0) + 1
@@ -190,6 +213,21 @@ class Stage:
             if name not in ("at_s", "act") and value is not None
         )
         self.log.append(f"{self.now_s:9.3f} {act.kind} {said}{'' if done else ' (nothing to do)'}")
+
+    def _cast(self, act: Act) -> Act:
+        """The act with the computers that play its `PARTS` now."""
+        clients = next(iter(self.clients.values()), None)
+        if clients is None:
+            return act
+        cast = dict(zip(PARTS, (one.name for one in clients.ranked()), strict=False))
+        named = {
+            field: tuple(cast.get(one, one) for one in value)
+            if isinstance(value, tuple)
+            else cast.get(value, value)
+            for field, value in msgspec.structs.asdict(act).items()
+            if field in ("node", "via", "by", "to", "side", "one", "other", "sources", "targets")
+        }
+        return msgspec.structs.replace(act, **named)
 
     @property
     def now_s(self) -> float:
@@ -288,11 +326,15 @@ class Stage:
             if node in (None, one.name) and one.environment.of(service)
         ]
 
-    def created(self, name: str, service: ServiceId, computer: Computer) -> None:
+    def created(self, name: str, service: ServiceId, computer: Computer, keeps: Keeps | None = None) -> None:
         """The service exists."""
         self.services[name] = self.services.get(name, service)
         self.group.services[service] = name
         self.owners[name] = computer.name
+        if keeps is not None:
+            self.clients[name] = Clients(
+                self.group, service, consistent=keeps.writes == "consistent", every_s=self.write_every_s
+            )
 
     def create(
         self, name: str, computer: Computer, replicas: int, object_bytes: int, *, active: bool
@@ -383,6 +425,7 @@ class Stage:
             computer.disk.speed = USUAL
             computer.disk.lies_s = 0.0
             computer.disk.free()
+            computer.seats.freezes_hang = False
             self.mend_environment(computer)
             for service in group.services:
                 computer.environment.recover(service)
@@ -527,10 +570,11 @@ class OldDisk(NodeAct, frozen=True, kw_only=True):
         if not computer.runs:
             return False
         durable, objects = computer.disk.snapshot(), dict(computer.objects.sizes)
+        seats = dict(computer.seats.disk)
 
         def restore() -> None:
             stage.introduce(computer)
-            computer.restore_disk(durable, objects)
+            computer.restore_disk(durable, objects, seats)
             stage.start(computer)
 
         stage.after(self.returns_s, restore)
@@ -890,6 +934,145 @@ class Eliminate(Change, frozen=True, kw_only=True):
         return EliminateService(service)
 
 
+# -- what happens to kept data --------------------------------------------------------------------------------
+
+
+class Write(Act, frozen=True, kw_only=True):
+    """Somebody adds a note just now, wherever a program runs that keeps data."""
+
+    def do(self, stage: Stage) -> bool:
+        for clients in stage.clients.values():
+            clients.write()
+        return bool(stage.clients)
+
+
+class Keep(Change, frozen=True, kw_only=True):
+    """A new version of a service that keeps data, with so many `seats` or such `writes`."""
+
+    seats: SeatCount | None = None
+    writes: Writes | None = None
+
+    def change(self, service: ServiceId, computer: Computer, stage: Stage) -> bool:
+        found = computer.core.catalogue.service(service)
+        if found is None or (keeps := found.specification.keeps) is None:
+            return False
+        if self.writes == "available":
+            stage.clients[self.service].relax()
+        keeps = msgspec.structs.replace(
+            keeps, seats=self.seats or keeps.seats, writes=self.writes or keeps.writes
+        )
+        computer.ask(ModifyService(service, msgspec.structs.replace(found.specification, keeps=keeps)))
+        return True
+
+
+class TakeOver(Change, frozen=True, kw_only=True):
+    """A person decides that the service goes on from what the computer `to` has."""
+
+    to: NodeName
+
+    def nodes(self) -> tuple[str, ...]:
+        return (self.to,) if self.node is None else (self.to, self.node)
+
+    def change(self, service: ServiceId, computer: Computer, stage: Stage) -> bool:
+        heir = stage.computer(self.to)
+        if heir is not None:
+            computer.ask(keeping.TakeOver(service, heir.node))
+        return heir is not None
+
+
+class HoldProgram(Change, frozen=True, kw_only=True):
+    """The program is stopped for so many seconds while its computer keeps the pen, as for a restore."""
+
+    seconds: Seconds
+
+    def request(self, service: ServiceId) -> Request:
+        return keeping.HoldProgram(service, self.seconds)
+
+
+class DamageSeat(MemberAct, frozen=True, kw_only=True):
+    """The computer finds that the data which it keeps are damaged."""
+
+    def upon(self, computer: Computer, stage: Stage) -> bool:
+        for service in computer.seats.disk:
+            computer.seats.of(service).damage()
+        return bool(computer.seats.disk)
+
+
+class HangFreezes(Fault, frozen=True, kw_only=True):
+    """No cut of a frozen program comes to its end on this computer."""
+
+    def upon(self, computer: Computer, stage: Stage) -> bool:
+        computer.seats.freezes_hang = True
+        stage.after(self.lasts_s, setattr, computer.seats, "freezes_hang", False)
+        return True
+
+
+Moment = Literal["vote", "fence", "fetch", "hold", "follow", "feed", "aside", "launch"]
+Blow = Literal["power-off", "kill", "suspend", "cut", "mute", "deaf", "full-disk"]
+MOMENTS: dict[type[Effect], Moment] = {
+    FenceSeat: "fence",
+    FetchState: "fetch",
+    HoldPen: "hold",
+    FollowPen: "follow",
+    FeedSeats: "feed",
+    PutAside: "aside",
+    LaunchReplica: "launch",
+}
+PEN_CELLS = "pen/"
+
+
+class Ambush(Act, frozen=True, kw_only=True):
+    """Lies in wait for a `moment` in the passing of a pen, and lets `number` of them go by. `after_s` later the `blow` falls on
+    the computer where it came, for `lasts_s`. A `vote` is any write of what a seat has promised, or of its list of seats.
+    """
+
+    moment: Moment
+    blow: Blow
+    number: EffectNumber = 0
+    after_s: Seconds = 0.0
+    lasts_s: Seconds | None = None
+
+    def do(self, stage: Stage) -> bool:
+        stage.group.observers.append(Lurking(self, stage))
+        return True
+
+
+def blow(kind: Blow, node: str, at_s: float, lasts_s: float | None) -> AnyAct:
+    """The act by which that blow falls on one computer."""
+    blows: dict[Blow, AnyAct] = {
+        "power-off": PowerOff(at_s=at_s, node=node, lasts_s=lasts_s),
+        "kill": Kill(at_s=at_s, node=node, lasts_s=lasts_s),
+        "suspend": Suspend(at_s=at_s, node=node, lasts_s=lasts_s),
+        "cut": CutInTwo(at_s=at_s, side=(node,), lasts_s=lasts_s),
+        "mute": OneWay(at_s=at_s, sources=(node,), lasts_s=lasts_s),
+        "deaf": Deaf(at_s=at_s, node=node, lasts_s=lasts_s),
+        "full-disk": FullDisk(at_s=at_s, node=node, lasts_s=lasts_s),
+    }
+    return blows[kind]
+
+
+class Lurking(Observer):
+    """An `Ambush` that waits."""
+
+    def __init__(self, ambush: Ambush, stage: Stage) -> None:
+        self._ambush = ambush
+        self._stage = stage
+        self._left = ambush.number
+
+    def performed(self, computer: Computer, effect: Effect) -> None:
+        ambush, stage, moment = self._ambush, self._stage, MOMENTS.get(type(effect))
+        if type(effect) is Persist and any(
+            isinstance(write, StoreCell) and write.name.startswith(PEN_CELLS) for write in effect.writes
+        ):
+            moment = "vote"
+        if moment != ambush.moment:
+            return
+        if self._left == 0:
+            stage.after(0.0, stage.group.observers.remove, self)
+            stage.after(ambush.after_s, stage.perform, blow(ambush.blow, computer.name, 0.0, ambush.lasts_s))
+        self._left -= 1
+
+
 # -- what members do with their computers, and with each other ------------------------------------------------
 
 
@@ -1065,6 +1248,13 @@ AnyAct = (
     | Activate
     | Deactivate
     | Eliminate
+    | Write
+    | Keep
+    | TakeOver
+    | HoldProgram
+    | DamageSeat
+    | HangFreezes
+    | Ambush
     | Contribute
     | Leave
     | Join

@@ -14,6 +14,7 @@ the next room hears of what led to them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, TypeVar
 
 from colla.core.contract.codec import Message, Timer
@@ -35,11 +36,18 @@ def hears(*kinds: type) -> Callable[[Method], Method]:
     return mark
 
 
+@cache
+def _hearing(room: type) -> tuple[str, ...]:
+    """The names of its methods that hear something."""
+    return tuple(name for name in dir(room) if hasattr(getattr(room, name), "hears"))
+
+
 def table(rooms: Sequence[object]) -> Table:
     """Which methods of these rooms hear what. Raises `TypeError` when two want what only one may hear, or nobody can."""
     found: Table = {}
     for room in rooms:
-        for name in dir(type(room)):
+        of: type = type(room)
+        for name in _hearing(of):
             for kind in getattr(getattr(type(room), name), "hears", ()):
                 if not issubclass(kind, (*ONE_HEARS, *ALL_HEAR)):
                     raise TypeError(f"{type(room).__name__}.{name}: nobody can hear {kind.__name__}")
