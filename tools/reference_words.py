@@ -31,7 +31,7 @@ PEER = {
 
 CONTRIBUTION = {
     "agents": "Which of the five agents this node carries: `user`, `repository`, `group`, `dispatcher`, `executor`.",
-    "cpus": "Cores for replicas.",
+    "cpus": "The cores that a replica may use at most, from its next start on, where control groups can hold it to that.",
     "memory_bytes": "Memory for replicas.",
     "disk_bytes": "Disk for objects and replicas of the group; what the member stores themselves may take 4 GiB beside it.",
     "environments": "What may run: `static`, `process`.",
@@ -64,11 +64,12 @@ FOLDER = {
     "name": "The service's name; else the folder's. A DNS label: small letters, digits, single hyphens.",
     "environment": "`static` or `process`; else recognised.",
     "command": "What starts the program: a line (run by `/bin/sh -c` where it needs a shell) or a list of words.",
-    "replicas": "How many replicas, 1 to 64. Left out: 3 for a new service, unchanged for one that exists.",
+    "replicas": "How many replicas, 1 to 64. Left out: 3 for a new web site, 1 for a new program, unchanged for one that exists.",
     "secrets": "The names of secrets without which it must not start. Their values never stand here: `colla secret set`.",
     "env": "Variables for the program. Every member can read them: no place for secrets.",
     "uses": "Names of services that its program may reach, at the address in `COLLA_USES_NAME`; `network:internet` is a proxy to the Internet.",
     "raw": "Whether it speaks something else than HTTP/1.1 and WebSocket. Then any bytes reach it, and it is not told who asks.",
+    "inherits_listener": "Whether it is handed a listening socket as by systemd (`LISTEN_FDS`), instead of opening a port.",
     "used_by": "The services whose programs may use it: your own by name, others as `NAME--MEMBER`. Left out: all of your own.",
     "origins": "Sites whose pages may ask it as the member who looks at them: `https://example.org`, or `http://NAME.localhost` for a service.",
     "public": "Whether contributed gateways may show it to everybody.",
@@ -96,7 +97,7 @@ PYTHON = {
 }
 
 LIMITS = {
-    "cpus": "Cores that placement reserves for one replica; from 1 on also the most that it may use. A share below 1 is reserved only.",
+    "cpus": "Cores that one replica is expected to use, by which replicas are spread; from 1 on also the most that it may use. Never reserved: those who have work share equally.",
     "memory_bytes": "Memory that placement reserves, and the most that it may use.",
     "processes": "Processes and threads at most.",
 }

@@ -91,7 +91,7 @@ def naively_fit(one: Candidate, wanted: SignedSpecification) -> bool:
         not set(gives.denied_labels) & set(wanted.labels.items()),
         all(dict(gives.labels).get(key) == value for key, value in wanted.labels.items()),
         capacity.replicas + 1 <= capacity.replicas_max,
-        round(capacity.cpus_reserved + limits.cpus, 6) <= capacity.cpus,
+        gives.cpus > 0,
         capacity.memory_reserved_bytes + limits.memory_bytes <= capacity.memory_bytes,
         one.holds or wanted.object_bytes <= capacity.disk_free_bytes,
     ]

@@ -21,7 +21,9 @@ MB = 1_000_000
 def trio() -> tuple[SimGroup, Computer, Computer, Computer]:
     """Anna gives each one replica and 10 MB; she invited Otto, and he his twin."""
     group = SimGroup(0, config=SHORT)
-    group.answer(group[0], Contribute(replace(GIVES, cpus=1.0, disk_bytes=100 * MB, share_percent=10)))
+    group.answer(
+        group[0], Contribute(replace(GIVES, memory_bytes=1280 << 20, disk_bytes=100 * MB, share_percent=10))
+    )
     otto = group.join(GIVES_NOTHING)
     twin = group.join(GIVES_NOTHING, otto)
     group.run(2.0)

@@ -95,7 +95,7 @@ def test_draining_with_nowhere_to_go_stays(new_scenario):
 
 
 @ONE_SEED
-@pytest.mark.parametrize("less", [{"cpus": 0.05}, {"replicas_max": 0}, {"strangers": "nothing-executed"}])
+@pytest.mark.parametrize("less", [{"cpus": 0.0}, {"replicas_max": 0}, {"strangers": "nothing-executed"}])
 def test_what_the_owner_gives_no_more_stops_at_once(new_scenario, less):
     """Every reason to refuse a service has its own test; here is one of each kind."""
     scenario = new_scenario(5)
@@ -130,9 +130,16 @@ def test_an_owner_refuses_although_others_still_think_that_it_gives(new_scenario
 
 
 @ONE_SEED
+def test_processors_are_shared_and_keep_nobody_out(new_scenario):
+    group = new_scenario(1, replicas=0, contribution=msgspec.structs.replace(GIVES, cpus=0.5)).group
+    services = [group.deploy(f"s{number}", 1, group[0]) for number in range(12)]
+    group.until(lambda: all(map(group.running, services)), 30.0, "all run")
+
+
+@ONE_SEED
 def test_limits_are_reserved(new_scenario):
-    """Two processors in all, and three services that may take over half a one each."""
-    scenario = new_scenario(2, replicas=0, contribution=msgspec.structs.replace(GIVES, cpus=1.0))
+    """Two computers, and three services that may each take over half the memory of one."""
+    scenario = new_scenario(2, replicas=0, contribution=msgspec.structs.replace(GIVES, memory_bytes=3 << 19))
     group = scenario.group
     services = []
     for number in range(3):
@@ -147,7 +154,7 @@ def test_limits_are_reserved(new_scenario):
     (missing,) = [service for service in services if not group.running(service)]
     # The master reckons it, or has just been told so by the executor.
     reasons = [line.reason for line in group.answer(group[0], ExplainService(missing)).lines]
-    assert len(reasons) == 2 and all("CPU" in one or one.startswith("no_cpu") for one in reasons), reasons
+    assert len(reasons) == 2 and all("memory" in one for one in reasons), reasons
 
 
 @ONE_SEED

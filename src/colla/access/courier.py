@@ -8,13 +8,15 @@ through as many attempts as it needs. What is remembered is soft and bounded: lo
   to be streamed, wins; all others are aborted.
 - When `Patience.total_s` is over, no further replica is tried unless one has accepted the request: then a slow program is given
   `Patience.answer_s`, while its node is still known to be there, and new replicas may overtake it.
+- All that is for files. Replicas of a program remember: a visitor stays with one for as long as it is located and takes connections, no
+  request is with two at once, and where there is none a request waits `Patience.successor_s` for the next (`_Stay`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Sequence
 from enum import Enum, auto
 from random import Random
 from typing import Any, Literal
@@ -33,11 +35,12 @@ from colla.access.interface import (
     Tunnels,
 )
 from colla.access.translation import Translation
-from colla.model.ids import ReplicaId, ServiceId
+from colla.model.ids import ReplicaId, ServiceId, digest
 
 FAILED_MAX = 1024
 PROVED_MAX = 1024
 SERVICES_MAX = 512
+VISITORS_MAX = 8192
 PENALTY_FIRST_S = 1.0
 PENALTY_MAX_S = 20.0
 TRIAL_S = 0.5
@@ -91,6 +94,19 @@ class HealthMemory:
         self._proved: OrderedDict[ReplicaId, float] = OrderedDict()
         self._paces: OrderedDict[ServiceId, _Pace] = OrderedDict()
         self._hedges_left = float(HEDGES_KEPT_MAX)
+        self._stays: OrderedDict[tuple[ServiceId, Hashable], ReplicaId] = OrderedDict()
+
+    def ordered_for(self, located: Located, visitor: Hashable, now: float) -> list[ReplicaLocation]:
+        """As `ordered`, but first the replica with which this visitor stays."""
+        own = self._stays.get((located.service, visitor))
+        return sorted(self.ordered(located.locations, now), key=lambda one: one.replica != own)
+
+    def stays(self, service: ServiceId, visitor: Hashable, replica: ReplicaId) -> None:
+        """The visitor is with this replica from now on."""
+        self._stays[service, visitor] = replica
+        self._stays.move_to_end((service, visitor))
+        if len(self._stays) > VISITORS_MAX:
+            self._stays.popitem(last=False)
 
     def ordered(self, locations: Sequence[ReplicaLocation], now: float) -> list[ReplicaLocation]:
         """Whom to ask first: the nearest that did not fail lately, the least busy among equally near ones."""
@@ -622,6 +638,12 @@ PAUSE_FIRST_S = 0.1
 """Before everything that failed is tried again; doubles each time."""
 RECHECK_S = 0.3
 """How often a slow answer is weighed against what the node knows by now."""
+SUCCESSOR_LOOK_S = 0.05
+"""How often a request without a replica looks whether the node has heard of one."""
+ASK_AGAIN_S = 0.5
+"""Before such a request asks the group again, or a replica that took no connection."""
+SENT_MAX = 3
+"""How often programs are given a request at which they break off: it may be what makes them."""
 
 UndeliveredKind = Literal["no_replica", "all_failed", "timed_out", "interrupted"]
 
@@ -633,6 +655,8 @@ class Patience(msgspec.Struct, frozen=True):
     """Until a replica must have accepted it, whatever fails meanwhile."""
     answer_s: float = 30.0
     """Until a replica that has accepted it must begin to answer, counted from its last sign of progress."""
+    successor_s: float = 5.0
+    """Until a replica of a program must have accepted it: another computer may have to start one first."""
 
 
 class Undelivered(Exception):
@@ -643,6 +667,21 @@ class Undelivered(Exception):
         self.kind: UndeliveredKind = kind
         self.located = located
         self.reasons = reasons
+
+
+class Visitor(msgspec.Struct, frozen=True):
+    """Who asks: what tells them from others at this gateway, and the `mark_of` the replica that answered them last, if they show one."""
+
+    known_by: Hashable = None
+    mark: str = ""
+
+
+ANYBODY = Visitor()
+
+
+def mark_of(replica: ReplicaId) -> str:
+    """What a visitor is given to find this replica again, at any gateway. It tells nothing of it."""
+    return digest(b"visited" + replica)[:8].hex()
 
 
 class Courier:
@@ -656,7 +695,7 @@ class Courier:
         self.health = health
         self.patience = patience or Patience()
 
-    async def carry(self, parcel: Parcel, located: Located) -> Attempt:
+    async def carry(self, parcel: Parcel, located: Located, visitor: Visitor = ANYBODY) -> Attempt:
         """The winning attempt, `WHOLE` or `STREAMING`; its owner must call `end` when done with it.
 
         Raises `Undelivered`.
@@ -664,7 +703,7 @@ class Courier:
         if located.keeps and parcel.method not in ONLY_READING:
             # Even a PUT: repeated after a takeover, it could undo what somebody else has written since.
             parcel.replayable = False
-        trip = _Trip(self, parcel, located)
+        trip = _Stay(self, parcel, located, visitor) if located.remembers else _Trip(self, parcel, located)
         try:
             return await trip.run()
         finally:
@@ -915,7 +954,90 @@ class _Trip:
                 kind = "interrupted"
             elif not any(one.phase is Phase.ASKED for one in self._attempts):
                 kind = "no_replica"  # Its one program is dead or has no pen: the notice says which.
-        return Undelivered(kind, self._located, [_reason(one) for one in self._attempts])
+        return Undelivered(kind, self._located, list(dict.fromkeys(map(_reason, self._attempts))))
+
+
+class _Stay(_Trip):
+    """One request on its way to a program: with one replica at a time, and with the visitor's own while that lives."""
+
+    def __init__(self, courier: Courier, parcel: Parcel, located: Located, visitor: Visitor) -> None:
+        super().__init__(courier, parcel, located)
+        # Where one is wanted there are two for a moment only, and all visitors belong together.
+        self._visitor = visitor if located.wanted > 1 else ANYBODY
+        self._deadline = self._started_at + courier.patience.successor_s
+        self._asked_group_at = float("-inf")
+        self._closed_at: dict[ReplicaId, float] = {}
+        """When replicas took no connection."""
+
+    async def run(self) -> Attempt:
+        while True:
+            if (location := self._choose()) is not None:
+                self._start(location, fresh=not self._parcel.replayable or self._parcel.upgrade)
+                attempt = self._attempts[-1]
+                if await self._follow(attempt):
+                    self._winner = attempt
+                    return attempt
+                self._book_failure(attempt)
+                if attempt.failure is None or isinstance(attempt.failure, TunnelError):
+                    self._closed_at[location.replica] = self._loop.time()
+            if self._loop.time() >= self._deadline or sum(one.sent for one in self._attempts) >= SENT_MAX:
+                raise self._undelivered("all_failed")
+            await asyncio.sleep(SUCCESSOR_LOOK_S)
+            self._look_again()
+
+    def _choose(self) -> ReplicaLocation | None:
+        health, visitor, now = self._courier.health, self._visitor, self._loop.time()
+        found = health.ordered_for(self._located, visitor.known_by, now)
+        if visitor.mark:
+            found.sort(key=lambda one: mark_of(one.replica) != visitor.mark)
+        chosen = min(found, key=lambda one: self._closed_at.get(one.replica, float("-inf")), default=None)
+        if chosen is None or now < self._closed_at.get(chosen.replica, float("-inf")) + ASK_AGAIN_S:
+            return None
+        if not visitor.mark or mark_of(chosen.replica) != visitor.mark:
+            # Before the answer: a browser asks for many things at once.
+            health.stays(self._located.service, visitor.known_by, chosen.replica)
+        return chosen
+
+    async def _follow(self, attempt: Attempt) -> bool:
+        """Whether it answers; false when it failed, or its replica counts as dead. Raises `Undelivered` when that is only slow."""
+        patience, located_at = self._courier.patience, attempt.started_at
+        while True:
+            await self._wait(self._loop.time() + RECHECK_S / 3)
+            now = self._loop.time()
+            if now >= self._deadline:
+                attempt.commit()
+            if not attempt.in_flight:
+                return attempt.phase is not Phase.FAILED
+            if now - attempt.started_at < self._hedge_s:
+                continue
+            self._look_again()
+            replicas = [one.replica for one in self._located.locations]
+            lives = attempt.location.replica in replicas
+            located_at = now if lives else located_at
+            if attempt.phase is Phase.OPENING:
+                in_vain = len(replicas) > 1 and now - attempt.started_at >= patience.total_s
+                if not lives or in_vain or now >= self._deadline:
+                    return False
+            elif replicas and not lives and self._parcel.replayable:
+                self._deadline = max(self._deadline, now + patience.total_s)
+                return False
+            elif now - attempt.progressed_at >= patience.answer_s or (
+                now - max(located_at, attempt.progressed_at) >= patience.successor_s
+            ):
+                raise self._undelivered("timed_out")
+
+    def _look_again(self) -> None:
+        """Take what the node knows by now, and have it ask the group now and then: the master may have died, too."""
+        resolver, now = self._courier.resolver, self._loop.time()
+        located = resolver.locate(self._parcel.name)
+        if located is not None and located.service == self._located.service:
+            self._located = located
+        if self._refresh is not None and self._refresh.done():
+            self._refresh.result()
+            self._refresh = None
+        if self._refresh is None and self._asked_group_at + ASK_AGAIN_S <= now < self._deadline:
+            self._asked_group_at, self._asked_group = now, False
+            self._refresh = self._loop.create_task(self._find_more())
 
 
 def _reason(attempt: Attempt) -> str:

@@ -1,7 +1,7 @@
 """Forwards: a local TCP port that leads to a live replica of one service: for HTTP, or for any protocol where the service is raw.
 
 Owns the listening ports and the connections through them. Invariants: each new
-connection goes to the nearest live replica, or the next one when that cannot be reached; once bytes flow, a
+connection goes to the nearest live replica (of a program: to the one of its asker's last connection), or the next one when that cannot be reached; once bytes flow, a
 connection stays with its replica and ends with it; at most `CONNECTIONS_MAX` per forward. On loopback, programs of other users of
 this computer are refused. As at the member's own door, so is what pages of other sites make a browser send.
 """
@@ -52,6 +52,8 @@ OPEN_S = 10.0
 """How long a new connection tries to reach any replica."""
 NEXT_AFTER_S = 1.0
 """How long one replica may take before another one is tried beside it."""
+LEAVE_AFTER_S = 2.0
+"""The same for a program, whose other replicas do not know the asker."""
 AGAIN_AFTER_S = 0.25
 
 # A page chooses its method, and might choose one so long that the first piece shows nothing else.
@@ -222,17 +224,20 @@ class Forwards:
     async def _reach_any(self, located: Located, asks: Asks, deadline: float) -> ByteStream:
         """Try the replicas in order, the next one as soon as one fails or takes long; the first stream wins."""
         loop = asyncio.get_running_loop()
-        waiting = self._health.ordered(located.locations, loop.time())
+        waiting = self._health.ordered_for(located, asks, loop.time())
+        next_after_s = LEAVE_AFTER_S if located.remembers else NEXT_AFTER_S
         trying: dict[asyncio.Task[ByteStream], ReplicaLocation] = {}
         last = TunnelError("timed_out")
         try:
             while waiting or trying:
                 if waiting:
                     location = waiting.pop(0)
+                    if located.remembers:
+                        self._health.stays(located.service, asks, location.replica)
                     opening = self._tunnels.open(location.node, located.service, location.replica, asks)
                     trying[asyncio.ensure_future(opening)] = location
                 left_s = deadline - loop.time()
-                timeout_s = min(NEXT_AFTER_S, left_s) if waiting else left_s
+                timeout_s = min(next_after_s, left_s) if waiting else left_s
                 done, _ = await asyncio.wait(trying, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 for finished in [one for one in list(trying) if one in done]:
                     location = trying.pop(finished)

@@ -37,6 +37,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.access.courier import (
+    ANYBODY,
     ONLY_READING,
     Attempt,
     Courier,
@@ -47,6 +48,8 @@ from colla.access.courier import (
     Undelivered,
     Upload,
     UploadFailed,
+    Visitor,
+    mark_of,
 )
 from colla.access.doorkeeper import PASS_COOKIE, SESSION_COOKIE, Doorkeeper
 from colla.access.http1 import HOP_BY_HOP, Headers, listed
@@ -67,7 +70,7 @@ from colla.access.interface import (
 )
 from colla.access.translation import Translation, links_to
 from colla.model.errors import CollaError
-from colla.model.ids import short
+from colla.model.ids import digest, short
 
 LOCAL_SUFFIXES = ("localhost",)
 HOST_CHARACTERS_MAX = 253
@@ -344,6 +347,8 @@ CLIENT_SILENCE_S = 60.0
 IDEMPOTENT = ONLY_READING | {"PUT", "DELETE"}
 CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 """With one of these a write that is repeated is answered by 412 although it was done: it is given to one replica only."""
+STAY_COOKIE = "colla-copy-"
+"""With a mark of the service: by it a visitor stays with one of several replicas of a program. No program sees it."""
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 
 _NEVER_PASSED_ON = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))
@@ -473,7 +478,9 @@ def made_by_another_site(
 def without_session(cookies: str) -> str:
     """The value of a Cookie header as a program may see it."""
     each = (one.strip() for one in cookies.split(";"))
-    return "; ".join(one for one in each if not one.startswith((SESSION_COOKIE + "=", PASS_COOKIE)))
+    return "; ".join(
+        one for one in each if not one.startswith((SESSION_COOKIE + "=", PASS_COOKIE, STAY_COOKIE))
+    )
 
 
 def _passed_on(request: web.BaseRequest, host: str) -> Headers:
@@ -488,7 +495,7 @@ def _passed_on(request: web.BaseRequest, host: str) -> Headers:
             continue
         if lowered.startswith(("x-colla-", "x-forwarded-")):
             continue
-        if lowered == "cookie" and (SESSION_COOKIE in value or PASS_COOKIE in value):
+        if lowered == "cookie" and (SESSION_COOKIE in value or PASS_COOKIE in value or STAY_COOKIE in value):
             value = without_session(value)
             if not value:
                 continue
@@ -938,8 +945,16 @@ class Gateway:
     async def _carry(
         self, request: web.BaseRequest, parcel: Parcel, located: Located, extra: Headers
     ) -> web.StreamResponse:
-        attempt = await self._courier.carry(parcel, located)
+        visitor, cookie = ANYBODY, ""
+        if located.remembers and located.wanted > 1:
+            # To a browser the ports of an address share their cookies, and each is another service.
+            cookie = STAY_COOKIE + digest(located.service)[:4].hex()
+            address = "" if parcel.asks == ITS_MEMBER else request.remote
+            visitor = Visitor(address, request.cookies.get(cookie, ""))
+        attempt = await self._courier.carry(parcel, located, visitor)
         try:
+            if cookie and (mark := mark_of(attempt.location.replica)) != visitor.mark:
+                extra = [*extra, ("Set-Cookie", f"{cookie}={mark}; Path=/; HttpOnly; SameSite=Lax")]
             if parcel.asks == ITS_MEMBER:
                 extra = [*extra, ("X-Colla-Replica", short(attempt.location.replica))]
             answer = await give(request, attempt, extra, parcel.translation)

@@ -121,6 +121,8 @@ class Located(msgspec.Struct, frozen=True):
     raw: bool = False
     origins: tuple[str, ...] = ()
     """Both as its specification says."""
+    remembers: bool = False
+    """Whether its replicas are programs, each with a memory of its own: then a visitor stays with one."""
     keeps: bool = False
     """Whether it keeps data: then nothing that writes is ever repeated."""
     home: str | None = None

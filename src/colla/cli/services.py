@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
 ENGINES = ("podman", "docker")
 REASON_WORDS = {
-    "1 cores are": "1 core is",
     "1 replicas": "1 copy",
     "replicas": "copies",
     "replica": "copy",

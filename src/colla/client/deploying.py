@@ -211,6 +211,7 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     secrets: tuple[str, ...] = ()
     """The names of those without which it must not start; their values are never in a file of the folder."""
     raw: bool = False
+    inherits_listener: bool = False
     used_by: tuple[str, ...] | None = None
     origins: tuple[str, ...] = ()
     public: bool = False
@@ -317,6 +318,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         env={key: _text(value) for key, value in settings.env.items()} | said.env,
         uses=_check_uses(settings.uses),
         raw=settings.raw,
+        inherits_listener=settings.inherits_listener,
         used_by=settings.used_by,
         origins=check_origins(settings.origins),
         secrets=_secrets_of(settings, environment),

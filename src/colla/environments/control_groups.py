@@ -114,8 +114,8 @@ class ControlGroups:
             return Group(folders, own, 1)
         return Group(folders or [own], own / "program", 2)
 
-    def create(self, name: str, limits: Limits) -> Group:
-        """A group with those of the limits that hold here. Raises `OSError`."""
+    def create(self, name: str, limits: Limits, cpus_given: float = 0.0) -> Group:
+        """A group with those of the limits that hold here, and no more cores than are given. Groups with work share equally. Raises `OSError`."""
         group = self.group(name)
         try:
             for folder in group.all:
@@ -126,6 +126,11 @@ class ControlGroups:
         except OSError:
             group.remove()
             raise
+        if "cpus" in self.parents and 0 < cpus_given < limits.bounds.get("cpus", os.cpu_count() or 1):
+            with contextlib.suppress(
+                OSError
+            ):  # Version 1 refuses more than a group above has, which then holds.
+                _write_limit(self.parents["cpus"] / name, "cpus", cpus_given, self.version)
         return group
 
 

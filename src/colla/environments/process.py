@@ -33,7 +33,6 @@ import colla
 from colla.environments import memory_watch, sandbox
 from colla.environments.control_groups import MEMORY_BYTES_MIN, ControlGroups, Group
 from colla.environments.packages import Bundle, PythonPackages
-from colla.environments.program import until_answered
 from colla.environments.protocol import (
     DATA_VARIABLE,
     PROTOCOL_VERSION,
@@ -89,6 +88,8 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     """The program's process id as the bridge sees it."""
     port: int | None = None
     listening: str | None = None
+    silent: tuple[int, ...] = ()
+    """Ports on which it listens and has not answered in HTTP."""
     failed: str | None = None
     check: str | None = None
     """What the command that checks the program found last."""
@@ -198,7 +199,9 @@ def bridge_config(
         "listen": spec.listen,
         "listener": inherited.listener,
         "socket": env.get("COLLA_SOCKET", str(place.app_socket)),
-        "port": sandbox.PORT if inside else 0,
+        "port": _own_port(spec) if inside else 0,
+        "raw": spec.specification.raw,
+        "checked": bool(health.path or health.tcp or health.command),
         "control": inherited.control,
         "group": inherited.group,
         "status": inherited.status,
@@ -225,6 +228,12 @@ def bridge_config(
     return config
 
 
+def _own_port(spec: ReplicaSpec) -> int:
+    """In a network of its own a service may say `PORT` itself."""
+    said = spec.specification.env.get("PORT", "")
+    return int(said) if re.fullmatch("[0-9]{4,5}", said) and 1024 <= int(said) < 65536 else sandbox.PORT
+
+
 def _variables(
     spec: ReplicaSpec, place: Place, packages: Path | None, containment: Bubblewrap | Landlock | None
 ) -> dict[str, str]:
@@ -239,6 +248,8 @@ def _variables(
     if packages is not None:
         env["VIRTUAL_ENV"] = sandbox.PACKAGES if inside else str(packages)
         search = f"{env['VIRTUAL_ENV']}/bin:{search}"
+    if (Path(spec.artifact) / "node_modules").is_dir():
+        search = f"{sandbox.APP if inside else spec.artifact}/node_modules/.bin:{search}"
     env |= {"PATH": search} | spec.variables
     for shown_as, path in list(spec.data.items())[:1]:
         env[DATA_VARIABLE] = shown_as if inside else path
@@ -323,23 +334,9 @@ class ProcessReplica:
         self._took_too_much = False
 
     async def until_listening(self) -> None:
-        """By the bridge's notes. With LISTEN_FDS the listener is there from the start, as systemd has it; where
-        that is only one of the ways (auto), a program that uses it is known by its answering a request."""
-        if self._spec.listen == "fds":
-            await self._until_note(lambda notes: notes.program is not None)
-            return
-        ways = [asyncio.ensure_future(self._until_note(lambda notes: notes.listening is not None))]
-        if self._spec.listen == "auto":
-            ways.append(
-                asyncio.ensure_future(
-                    until_answered(self._place.endpoint, self._spec.specification.health.path or "/")
-                )
-            )
-        try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for way in ways:
-                way.cancel()
+        """By the bridge's notes. With LISTEN_FDS the listener is there from the start, as systemd has it."""
+        inherits = self._spec.listen == "fds"
+        await self._until_note(lambda notes: (notes.program if inherits else notes.listening) is not None)
 
     async def _until_note(self, wanted: Callable[[Notes], bool]) -> None:
         while not wanted(read_notes(self._place.status)):  # noqa: ASYNC110 - another process writes them
@@ -497,7 +494,9 @@ class ProcessReplica:
         notes = read_notes(self._place.status)
         if notes.program is None:
             return "it did not even start"
-        return f"nothing listens on $PORT ({notes.port}), on $COLLA_SOCKET or answers on LISTEN_FDS"
+        if notes.silent:
+            return f"it listens on port {', '.join(map(str, notes.silent[:8]))} and does not answer in HTTP"
+        return f"nothing listens, neither on $PORT ({notes.port}) nor elsewhere"
 
     def stats(self) -> ReplicaStats:
         cpu, memory = self._group.usage()
@@ -662,7 +661,7 @@ class ProcessDriver:
         bundle = self._hold(spec)
         packages = await self._packages.make(bundle) if bundle is not None else None
         try:
-            group = self._groups.create(_group_name(spec.replica), spec.specification.limits)
+            group = self._groups.create(_group_name(spec.replica), spec.specification.limits, spec.cpus_given)
         except OSError as error:
             message = f"The limits of {spec.specification.name} could not be set: {error}."
             raise fault("limits_failed", message, retryable=True) from error
@@ -809,5 +808,9 @@ def runner_spec(spec: ReplicaSpec, module: str, env: dict[str, str], limits: Lim
         health=HealthCheck(start_period_s=spec.specification.health.start_period_s),
     )
     return ReplicaSpec(
-        replica=spec.replica, specification=specification, artifact=spec.artifact, listen="fds"
+        replica=spec.replica,
+        specification=specification,
+        artifact=spec.artifact,
+        listen="fds",
+        cpus_given=spec.cpus_given,
     )

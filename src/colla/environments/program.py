@@ -174,8 +174,6 @@ class Driver(Protocol):
 # -- does a replica answer: one HTTP request over its socket, as little of HTTP as that takes (RFC 9112) --------
 
 
-RETRY_S: Final = 0.02
-"""Between two attempts to be answered at all."""
 HEALTHY_BELOW: Final = 400
 KEPT_S: Final = 0.1
 """A connection that is open for so long is kept."""
@@ -249,15 +247,6 @@ async def problem_of_connecting(socket: Path, timeout_s: float) -> str:
         return f"the connection broke at once: {error}"
     finally:
         writer.close()
-
-
-async def until_answered(socket: Path, path: str) -> None:
-    """Return once anybody answers on the socket. A request waits in the listener's queue until then."""
-    while True:
-        with suppress(OSError, ValueError):
-            if await _ask(socket, path):
-                return
-        await asyncio.sleep(RETRY_S)
 
 
 # -- one replica ----------------------------------------------------------------------------------------------

@@ -152,7 +152,9 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     """Variables besides `env` that the environment writes to no disk and no log; `EnvironmentInfo.secrets_kept` says where
     something else does. Capability `secrets`."""
     listen: Literal["auto", "fds", "unix", "port"] = "auto"
-    """How the program takes connections. auto offers all three and finds out which one it uses."""
+    """How the program takes connections. auto finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own; only fds hands it a listener."""
+    cpus_given: float = 0.0
+    """The cores that the computer's owner gives: it shall never use more. 0: not said."""
     group: GroupAccess | None = None
     """Through it lie also the ways to what the service `uses`: a port of the program's loopback for each service, told in
     `COLLA_USES_NAME`, and an HTTP proxy to the Internet, told in `HTTPS_PROXY` and `HTTP_PROXY`."""

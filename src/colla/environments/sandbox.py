@@ -60,9 +60,10 @@ SYSTEM_FOLDERS: Final = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32",
 ETC_FILES: Final = (
     "/etc/alternatives", "/etc/ca-certificates", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/pki/tls/certs",
     "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust/extracted", "/etc/ld.so.cache", "/etc/ld.so.conf", "/etc/ld.so.conf.d",
-    "/etc/localtime", "/etc/mime.types", "/etc/protocols", "/etc/services", "/etc/fonts",
+    "/etc/localtime", "/etc/mime.types", "/etc/protocols", "/etc/services", "/etc/fonts", "/etc/php.d", "/etc/php/conf.d",
+    *(str(path) for part in ("cli/conf.d", "mods-available") for path in sorted(Path("/etc/php").glob(f"*/{part}"))),
 )  # fmt: skip
-"""Never all of /etc, nor /etc/ssl: what only root may read there, a program started by root could read."""
+"""Never all of /etc, nor /etc/ssl: what only root may read there, a program started by root could read. Of PHP: which extensions it has."""
 ETC_WRITTEN: Final = {
     "passwd": "app:x:65534:65534:app:/scratch/home:/bin/sh\n",
     "group": "app:x:65534:\n",

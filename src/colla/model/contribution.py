@@ -38,7 +38,7 @@ ALL_AGENTS: tuple[AgentKind, ...] = tuple(AgentKind)
 class Contribution(msgspec.Struct, frozen=True):
     """What one node offers. The default gives nothing but the member's own door to the group.
 
-    `cpus` in cores, `memory_bytes`, `disk_bytes`: what replicas and objects together may use. `environments`
+    `cpus`: the cores that a replica may use at most. `memory_bytes`, `disk_bytes`: what replicas and objects together may use. `environments`
     names the kinds of execution environment that may run. `members` lists (by their ids, in hexadecimal digits) whose
     services may run here, an empty tuple meaning everybody's; `own_only` restricts to the owner's services.
     `unsandboxed` lets the process environment run without a sandbox. `relay` is the URL of the relay that this

@@ -71,7 +71,7 @@ LimitName = Literal["cpus", "memory_bytes", "processes"]
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What one replica may use and what placement reserves for it."""
+    """What one replica may use. Its memory is reserved for it; processors never are, they are shared by those who have work."""
 
     cpus: Annotated[float, Meta(ge=0.0, le=CPUS_MAX)] = 0.1
     memory_bytes: _Bytes = 128 * 1024 * 1024
@@ -79,7 +79,7 @@ class Limits(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> dict[LimitName, float]:
-        """What it may use at most. A share of a processor is reserved and no bound: who is alone may use all of it."""
+        """What it may use at most. Less than a processor is no bound: who is alone may use all of it."""
         found: dict[LimitName, float] = {"memory_bytes": self.memory_bytes, "processes": self.processes}
         return {name: value for name, value in found.items() if value} | (
             {"cpus": self.cpus} if self.cpus >= 1.0 else {}
@@ -268,6 +268,8 @@ class Specification(msgspec.Struct, frozen=True):
     """All containers of a household: one replica runs them together, within `limits`. `command` and `env` do not count then."""
     raw: bool = False
     """Whether it takes any bytes, not only HTTP. Then nobody tells it who asks, and it must believe no header that says so."""
+    inherits_listener: bool = False
+    """Whether its program is handed a listening socket, as by systemd (`LISTEN_FDS`), instead of opening a port."""
     used_by: Annotated[tuple[str, ...], Meta(max_length=64)] | None = None
     """The services whose programs may use it; None: those of its owner. Names become ids, in hexadecimal digits, when it is deployed."""
     origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()

@@ -153,6 +153,7 @@ class Node:
             lambda kind: next((each.command for each in settings.now.programs if each.kind == kind), ()),
             lambda token: group_access(run_folder, token),
             self.identity.secret.seed,
+            cpus_given=lambda member: self.core.executor.cpus_for(member),
         )
         self.core = self._make_core()
         self.fetches = Fetches(

@@ -41,7 +41,7 @@ from colla.core.contract.events import (
 from colla.environments import protocol
 from colla.environments.executor_side import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.model.errors import CollaError
-from colla.model.ids import RANDOM_ID_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex, short
+from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short
 from colla.model.service import SignedSpecification
 from colla.node.object_store import ObjectStore
 
@@ -113,6 +113,7 @@ class Replicas:
         program: Callable[[str], tuple[str, ...]] = lambda kind: (),
         group: Callable[[str], protocol.GroupAccess | None] = lambda token: None,
         secret: bytes = b"",
+        cpus_given: Callable[[MemberId], float] = lambda member: 0.0,
     ) -> None:
         """`program` is the command of a kind that is not built in; `group` how a replica with this token asks the group; tokens
         are made with `secret`."""
@@ -124,6 +125,7 @@ class Replicas:
         self._program = program
         self._group = group
         self._secret = secret
+        self._cpus_given = cpus_given
         self._problems: dict[str, str] = {}
         self._clients: dict[str, EnvironmentClient] = {}
         self._keepers: dict[str, asyncio.Task[None]] = {}
@@ -229,6 +231,8 @@ class Replicas:
                 secrets={name: value.text for name, value in effect.secrets},
                 group=self._group(self._token(effect.replica)),
                 labels=known.labels,
+                listen="fds" if specification.inherits_listener else "auto",
+                cpus_given=self._cpus_given(specification.owner),
             )
             started = await client.start(spec)
         except CollaError as error:

@@ -142,6 +142,7 @@ class NodeResolver:
             wanted=service.replicas,
             public=service.specification.public,
             raw=service.specification.raw,
+            remembers=service.specification.environment != "static",
             origins=service.specification.origins,
             home=service.specification.home,
             keeps=service.specification.keeps is not None,

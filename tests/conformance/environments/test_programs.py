@@ -189,9 +189,26 @@ async def test_unhealthy_and_healthy_again_are_told(programs, get):
 # --- ways to listen --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("listen", ["auto", "fds"])
-async def test_listen_fds(programs, get, listen):
-    spec = programs.spec(programs.artifact(app_py=ON_LISTEN_FDS), listen=listen)
+async def test_a_port_of_its_own_is_found_beside_that_of_its_database(programs, get):
+    if programs.client.info.isolation == "landlock":
+        pytest.skip("without a network of its own a program may open no port but $PORT")
+    program = """
+        import os, socket, wsgiref.simple_server
+        assert not [name for name in os.environ if name.startswith("LISTEN_")]
+        database = socket.create_server(("127.0.0.1", 0))
+        database.accept()[0].sendall(b"-ERR unknown command")
+        def app(environ, begin):
+            begin("200 OK", [])
+            return [b"found"]
+        wsgiref.simple_server.make_server("", 0, app).serve_forever()
+    """
+    spec = programs.spec(programs.artifact(app_py=program))
+    assert await get(await programs.ready(spec)) == (200, b"found")
+    await programs.client.delete(spec.replica_id)
+
+
+async def test_listen_fds(programs, get):
+    spec = programs.spec(programs.artifact(app_py=ON_LISTEN_FDS), listen="fds")
     assert await get(await programs.ready(spec)) == (200, b"fds")
     await programs.client.delete(spec.replica_id)
 
@@ -448,14 +465,15 @@ async def test_processes(programs):
     assert (await programs.exited(spec)).exit.last_lines == ("stopped early",)
 
 
-async def test_processors(programs):
-    """More than one: less is reserved, and no bound."""
+@pytest.mark.parametrize(("asked", "given", "quota"), [(1.5, 2.0, "150000"), (0.1, 0.5, "50000")])
+async def test_processors(programs, asked, given, quota):
+    """Less than one is no bound; what the owner gives always is."""
     require_limit(programs, "cpus")
-    spec = programs.spec(limits=Limits(cpus=1.5))
+    spec = programs.spec(limits=Limits(cpus=asked), cpus_given=given)
     await programs.ready(spec)
     folders = ControlGroups.find().group(f"colla-{spec.replica}").folders
     files = [folder / name for folder in folders for name in ("cpu.max", "cpu.cfs_quota_us")]
-    assert [file.read_text().split()[0] for file in files if file.exists()] == ["150000"]
+    assert [file.read_text().split()[0] for file in files if file.exists()] == [quota]
     await programs.client.delete(spec.replica_id)
 
 

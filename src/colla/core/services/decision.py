@@ -37,7 +37,6 @@ HOLDS_OBJECT = 1.0
 FREE = 1.0
 PRESENCE = 0.5
 LONG_PRESENCE_S = 3600.0
-EPSILON = 1e-9
 
 
 class Judged(msgspec.Struct, frozen=True):
@@ -223,12 +222,12 @@ def unfit_reason(candidate: Candidate, specification: SignedSpecification, owner
     refused = refuses(gives, candidate.member, specification, owner_name, None)
     if refused is not None:
         return refused.reason
+    if gives.cpus <= 0:
+        return "it gives no CPU"
     if capacity is None:
-        return "" if gives.cpus > 0 else "it gives no CPU"
+        return ""
     if capacity.replicas >= capacity.replicas_max:
         return f"it runs {capacity.replicas} replicas and its owner allows no more"
-    if capacity.cpus_reserved + limits.cpus > capacity.cpus + EPSILON:
-        return f"too little CPU is free ({capacity.cpus - capacity.cpus_reserved:.2f} cores)"
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = (capacity.memory_bytes - capacity.memory_reserved_bytes) // 2**20
         return f"too little memory is free ({free_mib} MiB)"
@@ -266,14 +265,14 @@ def _judge_fit(candidate: Candidate, placed: Sequence[Candidate]) -> Verdict:
         f"{same_member} more of this member" if same_member else "no other of this member",
         f"{same_site} more at this site" if same_site else "",
         "holds the object" if candidate.holds else "has to fetch the object",
-        f"{100 * load:.0f} % reserved",
+        f"{100 * load:.0f} % taken",
     ]
     reason = ", ".join(part for part in parts if part)
     return Verdict(candidate.node, True, round(score, 3), reason, (same_member, same_site))
 
 
 def _load(capacity: Capacity | None) -> float:
-    """The larger share that is reserved, of CPU or memory (0 to 1)."""
+    """The larger share that is taken: of memory, or of CPU if all were busy (0 to 1)."""
     if capacity is None:
         return 0.5
     cpu = capacity.cpus_reserved / capacity.cpus if capacity.cpus > 0 else 1.0
@@ -299,6 +298,5 @@ def share_taken(capacity: Capacity | None, specification: SignedSpecification) -
         return 0.0
     return max(
         1 / max(1, capacity.replicas_max - capacity.replicas),
-        specification.limits.cpus / max(EPSILON, capacity.cpus - capacity.cpus_reserved),
         specification.limits.memory_bytes / max(1, capacity.memory_bytes - capacity.memory_reserved_bytes),
     )

@@ -33,6 +33,7 @@ from colla.core.contract.views import PresenceChange
 from colla.core.services.ballots import BallotFloors, is_void, tell_excessive
 from colla.core.services.messages import (
     NO_REPLICA,
+    Capacity,
     InventoryAnswer,
     InventoryEntry,
     InventoryQuery,
@@ -68,7 +69,7 @@ from colla.core.services.replicas import (
 )
 from colla.core.services.secrets import SecretsHere
 from colla.model.contribution import GIVES_NOTHING
-from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
 from colla.model.service import SealedSecret, Service, lacking_text
 
@@ -630,6 +631,15 @@ class Executor:
     def replicas(self) -> tuple[Replica, ...]:
         """The replicas of this node as they are now, the oldest first."""
         return tuple(self._running.shown(own) for own in self._running.table.all())
+
+    def cpus_for(self, member: MemberId) -> float:
+        """The cores that a replica of this member may use here at most."""
+        gives = self._owner().contribution
+        return (gives.share if gives.share and self._setting.sharer(member) is not None else gives).cpus
+
+    def room_for(self, service: ServiceId) -> Capacity:
+        """What a new version of the service would find here: what stops, and its own replica, make room."""
+        return self._running.capacity(lambda own: not own.going and own.service != service)
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
         """The master that this node's replica of the service obeys, or b""."""

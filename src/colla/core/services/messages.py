@@ -150,7 +150,10 @@ class ExcessiveBallot(Message, frozen=True, tag="term"):
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True):
-    """What an executor's owner gives and what replicas have reserved of it. `disk_free_bytes` for objects."""
+    """What an executor's owner gives and what replicas have reserved of it. `disk_free_bytes` for objects.
+
+    `cpus_reserved` is what they expect to use: it spreads them, and keeps nobody out.
+    """
 
     cpus: float
     cpus_reserved: float

@@ -83,7 +83,6 @@ PRESEEDS_MAX = 2
 """Objects fetched ahead at the same time."""
 SOON_S = 1.0
 LATER_S = 10.0
-EPSILON = 1e-9
 MIB = 2**20
 
 
@@ -320,10 +319,10 @@ class Running:
 
     # Offers and orders.
 
-    def capacity(self) -> Capacity:
+    def capacity(self, counts: Callable[[OwnReplica], bool] | None = None) -> Capacity:
         """What the owner gives, and what the replicas here have reserved of it."""
         gives = self._owner().contribution
-        replicas = self.table.all()
+        replicas = list(filter(counts, self.table.all()))
         return Capacity(
             cpus=gives.cpus,
             cpus_reserved=round(sum(own.specification.limits.cpus for own in replicas), 6),
@@ -357,9 +356,7 @@ class Running:
         running = [own.specification for own in self.table.all()]
         if len(running) in self._over_share([*running, wanted]):
             what = (
-                "cores, memory or replicas"
-                if wanted.limits.memory_bytes
-                else "memory, for which it names no limit"
+                "memory or replicas" if wanted.limits.memory_bytes else "memory, for which it names no limit"
             )
         elif not (
             self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, wanted.owner)
@@ -869,9 +866,8 @@ def refuses_one_more(
         )
     if capacity.replicas >= capacity.replicas_max:
         return Unwilling("replicas_max", f"the owner allows {capacity.replicas_max} replicas, all are taken")
-    if capacity.cpus_reserved + limits.cpus > capacity.cpus + EPSILON:
-        free = capacity.cpus - capacity.cpus_reserved
-        return Unwilling("no_cpu", f"{limits.cpus:g} cores are wanted, {max(0.0, free):g} are free")
+    if capacity.cpus <= 0:
+        return Unwilling("no_cpu", "the owner gives no CPU")
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = max(0, capacity.memory_bytes - capacity.memory_reserved_bytes) // MIB
         wanted_mib = limits.memory_bytes // MIB
@@ -884,18 +880,17 @@ def refuses_one_more(
 def over_limit(owner: Owner, running: Sequence[SignedSpecification]) -> list[int]:
     """Which replicas (places in `running`, oldest first) exceed what the owner gives now: the newest go first."""
     gives = owner.contribution
-    cpus, memory_bytes, kept = 0.0, 0, 0
+    memory_bytes, kept = 0, 0
     excess = []
     for place, specification in enumerate(running):
         limits = specification.limits
         fits = (
             kept < gives.replicas_max
-            and cpus + limits.cpus <= gives.cpus + EPSILON
+            and gives.cpus > 0
             and memory_bytes + limits.memory_bytes <= gives.memory_bytes
         )
         if fits:
             kept += 1
-            cpus += limits.cpus
             memory_bytes += limits.memory_bytes
         else:
             excess.append(place)

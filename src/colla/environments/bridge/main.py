@@ -4,7 +4,7 @@ It is started as `python -I -S -c START FOLDER CONFIG_FD REPLICA` (`sandbox.star
 what must outlive the environment's own program: the listener, the log and the notes about what happened. So a replica
 goes on, and its end is known, whatever happens to the environment or the agent. It
 
-- accepts on the inherited Unix listener and copies bytes to 127.0.0.1:$PORT or to the program's own Unix socket,
+- accepts on the inherited Unix listener and copies bytes to where the program listens (`finding`),
   since inside a network namespace nobody else reaches those (a program that takes LISTEN_FDS accepts itself);
 - opens a port of the loopback for each thing that the program may reach (`Way`);
 - writes the program's lines to two log segments of bounded size, numbered and dated;
@@ -15,7 +15,7 @@ goes on, and its end is known, whatever happens to the environment or the agent.
 - measures what the program writes into its scratch folder and ends it when that is too much (`Room`);
 - reaps orphans and leaves no process behind when the program ends.
 
-Notes are JSON lines in the status file: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"check": text},
+Notes are JSON lines in the status file: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent": [port]}, {"check": text},
 {"failed": text}, {"overfull": text}, {"exited": code|null, "signal": n|null}.
 
 It runs as a package of its own, with nothing else of colla in sight.
@@ -38,6 +38,8 @@ import sys
 import time
 from typing import Any, NoReturn
 
+from .finding import Finder
+
 CONNECTIONS_MAX = 512
 """Beyond it, connections wait in the listener's queue."""
 POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
@@ -59,6 +61,7 @@ class Bridge:
         self.port: int = config["port"] or free_port()
         self.env: dict[str, str] = config["env"] | {"PORT": str(self.port)}
         self.target: tuple[int, Any] | None = None
+        self.finder = Finder(config, self.port, self.selector, self.note)
         self.joints: dict[int, Joint] = {}
         self.accepting = False
         self.overfull = False
@@ -152,23 +155,14 @@ class Bridge:
     # --- the endpoint ------------------------------------------------------------------------------------
 
     def find_target(self) -> bool:
-        """Whether the program listens by now; it is asked by connecting."""
-        candidates: list[tuple[str, int, Any]] = []
-        if self.config["listen"] in ("auto", "unix"):
-            candidates.append(("unix", socket.AF_UNIX, self.config["socket"]))
-        if self.config["listen"] in ("auto", "port"):
-            candidates.append(("port", socket.AF_INET, ("127.0.0.1", self.port)))
-            candidates.append(("port", socket.AF_INET6, ("::1", self.port)))
-        for name, family, address in candidates:
-            with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_STREAM) as probe:
-                probe.settimeout(0.2)
-                probe.connect(address)
-                self.target = (family, address)
-                # Not before: a program that takes LISTEN_FDS shares this setting and expects to wait.
-                self.listener.setblocking(False)
-                self.note(listening=name)
-                return True
-        return False
+        """Whether the program listens where it was told to. Until then a port of its own will do."""
+        found, final = self.finder.look(lambda: list(descendants()))
+        if found is not None and found != self.target:
+            self.target = found
+            self.listener.setblocking(False)
+            self.note(listening="unix" if found[0] == socket.AF_UNIX else "port")
+            self.accept_if_room()
+        return final
 
     def accept(self, _listener: Any, _mask: int) -> None:
         assert self.target is not None
@@ -211,11 +205,8 @@ class Bridge:
         give_up_at = time.monotonic() + self.config["start_period_s"]
         due = time.monotonic()
         while self.program_status is None:
-            if pause is not None and time.monotonic() >= due:
-                if self.find_target():
-                    pause = None
-                    self.accept_if_room()
-                elif time.monotonic() > give_up_at:
+            if pause is not None and (self.finder.news or time.monotonic() >= due):
+                if self.find_target() or time.monotonic() > give_up_at:
                     pause = None
                 else:
                     pause = min(pause * POLL_GROWTH, POLL_MAX_S)
@@ -303,7 +294,7 @@ def become_program(config: dict[str, Any], env: dict[str, str], writes: list[int
         if config["group"]:
             os.write(config["group"]["enter"], b"0")
         env = dict(env)
-        if config["listen"] in ("auto", "fds"):
+        if config["listen"] == "fds":
             os.dup2(config["listener"], 3, inheritable=True)
             os.set_inheritable(3, True)
             env |= {"LISTEN_FDS": "1", "LISTEN_FDNAMES": "http", "LISTEN_PID": str(os.getpid())}

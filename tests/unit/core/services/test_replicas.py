@@ -115,7 +115,7 @@ def test_members_are_allowed_by_their_ids() -> None:
     ("capacity", "code"),
     [
         ({"replicas": 4}, "replicas_max"),
-        ({"cpus_reserved": 1.6}, "no_cpu"),
+        ({"cpus": 0.0}, "no_cpu"),
         ({"memory_reserved_bytes": 901}, "no_memory"),
         ({"disk_free_bytes": 99}, "no_disk"),
     ],
@@ -152,7 +152,7 @@ def test_who_gives_nothing_runs_nothing() -> None:
 def test_the_newest_go_when_the_owner_gives_less() -> None:
     running = [SPECIFICATION] * 4
     assert over_limit(owner(), running) == []
-    assert over_limit(owner(cpus=1.0), running) == [2, 3]
+    assert over_limit(owner(cpus=0.1), running) == []
     assert over_limit(owner(memory_bytes=150), running) == [1, 2, 3]
     assert over_limit(owner(replicas_max=3), running) == [3]
 

@@ -1,0 +1,138 @@
+"""Finds where a program listens: where it was told to (`PORT`, `COLLA_SOCKET`), or on a port that it insists on. Standard library only.
+
+To listen is not yet to serve: gunicorn opens its port before it loads the application. And a port of the program's own may be that of
+its database. So each is asked for `/` once. Where it was told to listen any answer counts, elsewhere one in HTTP. Only sockets that the
+program's own processes hold are looked at (proc(5)).
+"""
+
+# Importing pathlib would add a fifth to the time until the program starts.
+# ruff: noqa: PTH115, PTH123, PTH208
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+PORTS_MAX = 16
+LOOK_AROUND_S = 0.25
+"""Between two looks for ports of its own."""
+RAW_AFTER_S = 1.0
+"""What cannot be asked has so long to open `PORT` after another one."""
+ANSWER_BYTES_MAX = 4 << 20
+"""So much of an answer is read, so that the program does not complain of a visitor who hung up."""
+NODE_INSPECTOR = 9229
+QUESTION = b"GET / HTTP/1.1\r\nHost: localhost\r\nUser-Agent: colla-health\r\nConnection: close\r\n\r\n"
+
+Target = tuple[int, Any]
+"""A family of sockets and an address."""
+
+
+class Finder:
+    """Asked by the bridge's loop, at once when there is `news`; never waits for an answer."""
+
+    def __init__(
+        self, config: dict[str, Any], port: int, selector: selectors.BaseSelector, note: Callable[..., None]
+    ) -> None:
+        self.config, self.selector, self.note = config, selector, note
+        self.told: list[Target] = []
+        if config["listen"] in ("auto", "unix"):
+            self.told.append((socket.AF_UNIX, config["socket"]))
+        if config["listen"] in ("auto", "port"):
+            self.told += [(socket.AF_INET, ("127.0.0.1", port)), (socket.AF_INET6, ("::1", port))]
+        self.own: dict[Target, float] = {}
+        """Where it was seen to listen, and since when."""
+        self.answers: dict[Target, bytes | None] = {}
+        """How the answers begin; None while one is awaited."""
+        self.chosen: Target | None = None
+        self.news = False
+        self.due = time.monotonic() + LOOK_AROUND_S
+
+    def look(self, processes: Callable[[], list[int]]) -> tuple[Target | None, bool]:
+        """Where it serves, if it does, and whether that is where it was told to."""
+        self.news, auto = False, self.config["listen"] == "auto"
+        asks = auto and not self.config["raw"] and not self.config["checked"]
+        for target in self.told:
+            if self.answer(target, asks) is not None:
+                return target, True
+        if not auto or self.chosen is not None:
+            return self.chosen, False
+        now = time.monotonic()
+        if now >= self.due:
+            self.due = now + LOOK_AROUND_S
+            new = [target for target in listening(processes()) if target not in self.own]
+            for target in new[: PORTS_MAX - len(self.own)]:
+                self.own[target] = now
+                self.note(silent=sorted({address[1] for _, address in self.own}))
+        self.chosen = next((one for one in self.own if one not in self.told and self.serves(one, now)), None)
+        return self.chosen, False
+
+    def serves(self, target: Target, now: float) -> bool:
+        if self.config["raw"]:
+            return now - self.own[target] >= RAW_AFTER_S and self.answer(target, False) is not None
+        return (self.answer(target, True) or b"").startswith(b"HTTP/")
+
+    def answer(self, target: Target, asks: bool) -> bytes | None:
+        """How its answer begins, None while there is none. Unless it `asks`, to take a connection is answer enough."""
+        if target in self.answers:
+            return self.answers[target]
+        with contextlib.suppress(OSError), socket.socket(target[0], socket.SOCK_STREAM) as probe:
+            probe.settimeout(0.2)
+            probe.connect(target[1])
+            if not asks:
+                return b""
+            probe.sendall(QUESTION)
+            self.answers[target] = None
+            self.hear(target, probe.dup())
+        return None
+
+    def hear(self, target: Target, probe: socket.socket) -> None:
+        left = ANSWER_BYTES_MAX
+
+        def on_ready(_probe: Any, _mask: int) -> None:
+            nonlocal left
+            first = self.answers[target] is None
+            try:
+                data = probe.recv(64 << 10)
+            except OSError:
+                data = b""
+                if first:
+                    del self.answers[target]  # Nobody has read the question: it is asked again.
+            else:
+                if first:
+                    self.answers[target], self.news = data[:8], True
+            left -= len(data)
+            if not data or left <= 0:
+                self.selector.unregister(probe)
+                probe.close()
+
+        self.selector.register(probe, selectors.EVENT_READ, on_ready)
+
+
+def listening(pids: list[int]) -> list[Target]:
+    """The TCP addresses on which these processes listen, by port; none where there is no /proc."""
+    held = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            for fd in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    held.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
+    found: list[Target] = []
+    for family, table, loopback in ((socket.AF_INET, "tcp", "127.0.0.1"), (socket.AF_INET6, "tcp6", "::1")):
+        with contextlib.suppress(OSError), open(f"/proc/net/{table}") as lines:
+            for columns in map(str.split, lines):
+                if columns[3] == "0A" and f"socket:[{columns[9]}]" in held:
+                    digits, _, port = columns[1].partition(":")
+                    words = (int(digits[at : at + 8], 16) for at in range(0, len(digits), 8))
+                    packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+                    address = socket.inet_ntop(family, packed) if any(packed) else loopback
+                    found.append((family, (address, int(port, 16))))
+                    if address == "::1" and not any(packed):
+                        found.append(
+                            (socket.AF_INET, ("127.0.0.1", int(port, 16)))
+                        )  # IPv6 may be switched off.
+    return sorted((one for one in found if one[1][1] != NODE_INSPECTOR), key=lambda one: one[1][1])
