@@ -74,6 +74,8 @@ from colla.core.services.ballots import Reactivation
 from colla.core.services.catalogue import Catalogue, register_catalogue
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
+from colla.core.services.keeping.inquiry import Inquiry
+from colla.core.services.keeping.keeper import Keeping
 from colla.core.services.locating import UserAgent
 from colla.core.services.messages import SAID_BY
 from colla.core.services.requests import ServiceRequests
@@ -212,7 +214,6 @@ class Core:
     def _work(self, holdings: Holdings) -> None:
         """What this node does for the group and its member."""
         setting, config, outbox, writes = self.setting, self.config, self.outbox, self.writes
-        self.keyring = keyring = Keyring(setting)
         references = References(self.book, self.membership, self.catalogue, self.names)
         shares = DiskShares(setting, references, holdings)
         self.newcomers = Newcomers(setting, self.membership, self.book)
@@ -221,9 +222,7 @@ class Core:
         upkeep = Upkeep(config.copies, outbox, holdings)
         meetings = Meetings(setting, self.book, self.sessions, writes)
         self.meetings = meetings
-        self.user = UserAgent(setting)
-        self.executor = Executor(setting, shares, keyring)
-        self.dispatcher = Dispatcher(setting)
+        serving = self._serve(holdings, shares)
         self.repository = RepositoryAgent(setting, references, holdings, placing, counting, upkeep, shares)
         self.programs = Programs(setting, self.book, self.names, writes)
         self.objects = ObjectRequests(
@@ -256,17 +255,7 @@ class Core:
             self.programs,
             placing,
             counting,
-            ServiceRequests(setting, self.catalogue, writes),
-            Reactivation(setting, self.catalogue, writes),
-            self.user,
-            self.executor,
-            self.dispatcher,
-            Confidant(
-                setting,
-                keyring,
-                (self.dispatcher.master_of, self.executor.master_of),
-                self.user.look_for_master,
-            ),
+            *serving,
             shares,
             self.repository,
             self.repository.keeping,
@@ -276,6 +265,31 @@ class Core:
             self.mailbox,
             self.happenings,
             self,
+        )
+
+    def _serve(self, holdings: Holdings, shares: DiskShares) -> tuple[object, ...]:
+        """The rooms that services need, in the order in which they hear."""
+        setting = self.setting
+        self.keyring = Keyring(setting)
+        self.user = UserAgent(setting)
+        self.executor = Executor(setting, shares, self.keyring, lambda: self.keeping)
+        self.inquiry = Inquiry(setting)
+        self.dispatcher = Dispatcher(setting, self.inquiry)
+        masters = (self.dispatcher.master_of, self.executor.master_of)
+        confidant = Confidant(setting, self.keyring, masters, self.user.look_for_master)
+        self.keeping: Keeping = Keeping(
+            setting, self.executor, lambda: sum(holdings.given().values()), confidant.give_seat
+        )
+        holdings.beside_bytes = self.keeping.disk_bytes
+        return (
+            ServiceRequests(setting, self.catalogue, self.writes),
+            Reactivation(setting, self.catalogue, self.writes),
+            self.user,
+            self.executor,
+            self.keeping,
+            self.inquiry,
+            self.dispatcher,
+            confidant,
         )
 
     # -- what the shell and the faces read ------------------------------------------------------------------
@@ -313,8 +327,10 @@ class Core:
         self.own.role = self.membership.role_of(self.identity.node)
         self.newcomers.look(now)
         self.meetings.start(now)
+        self.own.steady = self.group.hours.begin(now)
         self._conclude(self.presence.start(now), now)
         self.executor.start(now)
+        self.keeping.start(now)
         self.dispatcher.start(now)
         self.repository.look_soon(now)
         self.group.start(now)

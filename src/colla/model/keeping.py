@@ -10,11 +10,12 @@ from msgspec import Meta
 from colla.model.ids import NodeId, ServiceId
 
 COUNT_MAX = 2**62
+SENTENCE_CHARS_MAX = 600
 BRANCHES_TOLD_MAX = 32
 """Branches of one seat that others are told of: the newest."""
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
-Sentence = Annotated[str, Meta(max_length=600)]
+Sentence = Annotated[str, Meta(max_length=SENTENCE_CHARS_MAX)]
 Writes = Literal["consistent", "available"]
 
 

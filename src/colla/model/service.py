@@ -19,6 +19,7 @@ from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The name of a kind of execution environments."""
 REPLICAS_MAX = 64
+SEATS_MAX = 7
 EPOCH_MAX = 2**53
 SECONDS_MAX = 24 * 3600.0
 CPUS_MAX = 65_536.0
@@ -87,13 +88,14 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Keeps(msgspec.Struct, frozen=True):
-    """What a service keeps beyond the life of its replicas. Room for what comes: nothing heeds it yet."""
+    """What a service keeps beyond the life of its replicas."""
 
     folders: Annotated[tuple[_Folder, ...], Meta(min_length=1, max_length=16)] = ("/data",)
     """Where its programs find them."""
-    writes: Literal["consistent", "available"] = "consistent"
-    """Whether an answer waits until enough computers have what it confirms, or the service goes on in both halves of a group."""
-    seats: Annotated[int, Meta(ge=1, le=7)] = 3
+    writes: Literal["consistent", "available"] | None = None
+    """Whether an answer waits until enough computers have what it confirms, or the service goes on in both halves of a group.
+    Unsaid, it is chosen at the first deploy: `consistent` where three computers can vote."""
+    seats: Annotated[int, Meta(ge=1, le=SEATS_MAX)] = 3
     """Computers that keep the data."""
     ignore: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     """Paths below the folders that are not worth keeping."""
@@ -307,6 +309,13 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
+class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A person's word on where a service's data begin: at its first deploy, and with a higher `epoch` at every take-over."""
+
+    epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
+    first: Annotated[NodeId, Meta(max_length=32)] = NodeId(b"")
+
+
 class Service(msgspec.Struct, frozen=True):
     """One existing service as the catalogue gives it: the merged content of its records.
 
@@ -328,6 +337,17 @@ class Service(msgspec.Struct, frozen=True):
     secrets: tuple[SealedSecret, ...] = ()
     frontiers: tuple[tuple[bytes, int], ...] = ()
     """Logs by their names, and up to which number its program's names count there even if their computer may run it no more."""
+    origin: Origin = Origin()
+
+    @property
+    def seats(self) -> int:
+        """How many computers shall keep its data. If any, `replicas` is 1."""
+        return self.specification.keeps.seats if self.specification.keeps else 0
+
+    @property
+    def writes(self) -> Literal["consistent", "available"]:
+        keeps = self.specification.keeps
+        return keeps.writes if keeps is not None and keeps.writes is not None else "consistent"
 
     @property
     def lacking(self) -> tuple[str, ...]:

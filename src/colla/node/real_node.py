@@ -37,6 +37,7 @@ from colla.core.contract.events import (
 from colla.core.contract.views import Identity
 from colla.core.members.requests import Depart
 from colla.core.node import Contribute, Contributed, Core
+from colla.core.services.keeping.requests import HandOverData
 from colla.environments.runtime import raise_open_files
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
@@ -280,6 +281,9 @@ class Node:
                 running.result()
             last = LastSeconds()
             log.info("the node stops")
+            if self.core.keeping.keepers and not self.keep_replicas:
+                handed = self.asking.ask(HandOverData())
+                await last.wait_for("data to be handed over", handed, self.core.config.keeping.hand_over_s)
             await last.wait_for("requests that are under way", self._close_doors(), last_seconds.DOORS_BY_S)
             await last.wait_for(
                 "the goodbye, and the disk", self._goodbye(running), last_seconds.GOODBYE_BY_S

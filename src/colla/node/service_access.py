@@ -98,6 +98,15 @@ class NodeResolver:
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         self._core().user.location_failed(service, replica, now())
+        if (known := self._core().catalogue.service(service)) is not None:
+            self._data_trouble(known, ask=True)
+
+    def _data_trouble(self, service: Service, *, ask: bool) -> str:
+        """Why a service that keeps data does not answer, if its seats have told; with `ask` they are asked."""
+        if not (service.seats and service.active):
+            return ""
+        trouble = self._core().inquiry.trouble(service, now(), ask=ask)
+        return f"{trouble[0].upper()}{trouble[1:]}." if trouble else ""
 
     def services(self) -> Sequence[ListedService]:
         core = self._core()
@@ -146,6 +155,7 @@ class NodeResolver:
             origins=service.specification.origins,
             home=service.specification.home,
             keeps=service.specification.keeps is not None,
+            notice=self._data_trouble(service, ask=not locations),
         )
 
     def _near(self, node: NodeId) -> float:

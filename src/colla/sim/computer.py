@@ -58,6 +58,7 @@ from colla.core.contract.views import Identity
 from colla.core.members.admission import PASSING_CODES
 from colla.core.members.requests import JoinGroup
 from colla.core.node import Contribute, Core
+from colla.core.services.keeping.requests import HandOverData
 from colla.model.contribution import Contribution
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.sim.disk import Disk, Outcome
@@ -398,9 +399,19 @@ class Computer:
         self.network.changed()
 
     def stop(self, keep_replicas: bool = False) -> None:
-        """End the node's process in order: it says goodbye. Takes `goodbye_s`."""
+        """End the node's process in order: it says goodbye. Takes `goodbye_s`, after data are handed over."""
         if self.process is not None:
-            process = self.process
+            handed = (
+                self.ask(HandOverData())
+                if self.up and self.core.keeping.keepers and not keep_replicas
+                else None
+            )
+            self._goodbye(self.process, keep_replicas, handed, self.config.keeping.hand_over_s)
+
+    def _goodbye(self, process: Process, keep_replicas: bool, handed: Asked | None, left_s: float) -> None:
+        if handed is not None and not handed.answered and left_s > 0:
+            self.world.after(0.05, self._goodbye, process, keep_replicas, handed, left_s - 0.05)
+        elif self.process is process:
             process.post(StopRequested())
             self.world.after(self.config.goodbye_s, self._stopped, process, keep_replicas)
 

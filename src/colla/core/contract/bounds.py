@@ -438,6 +438,57 @@ class SecretsConfig(msgspec.Struct, frozen=True):
     """Keys that were given are kept on for so long without a replica: it may come back."""
 
 
+class KeepingConfig(msgspec.Struct, frozen=True):
+    """The pen and the seats of services that keep data."""
+
+    beat_s: float = 1.0
+    """Between the holder's beats; `idle_beat_s` while no program runs."""
+    idle_beat_s: float = 2.0
+    lease_s: float = 3.0
+    """The holder answers for so long after it sent a beat that enough seats echoed."""
+    bound_s: float = 3.2
+    """A seat promises nobody else for so long after it heard a beat, and for `start_bound_s` after its own start."""
+    start_bound_s: float = 3.5
+    ask_s: float = 0.25
+    """Between questions for the pen; for so long, too, answers are awaited that are not needed."""
+    courtesy_s: float = 1.0
+    """A seat tells others to wait for so long after it was asked for its promise."""
+    give_up_s: float = 10.0
+    """Who has had no lease for so long stops its program; who has asked in vain for so long lets another try."""
+    gather_s: float = 60.0
+    """With `available` writes, seats that have just started wait so long for one that may have newer data."""
+    vote_s: float = 10.0
+    """A seat that is silent for so long loses its vote."""
+    quick_copy_bytes: int = 64 * 2**20
+    """What a home's line uploads in a minute. With more data a seat that is away is replaced only after `replace_s`."""
+    replace_s: float = 600.0
+    warm_s: float = 2.0
+    """A seat that lags by more gets no vote yet, and is not waited for unless it is needed."""
+    linger_s: float = 0.05
+    """The door stays open for so long after the last cut was confirmed, for the answers that waited for it."""
+    hand_over_s: float = 4.0
+    """A node that stops waits so long for its pens and votes to be taken; its programs get half of it to end."""
+    trouble_s: float = 20.0
+    """A seat whose disk failed is left alone for so long."""
+    note_s: float = 5.0
+    """What beats tell of other seats and of answers is written down at most so often."""
+    look_s: float = 3.0
+    inquiry_s: float = 0.5
+    """A master waits so long for the seats to say how far they are; a person, `describe_s`."""
+    describe_s: float = 2.0
+    aside_s: float = 7 * 86400.0
+    """A state that lost, and of whose writes nobody was told, is kept for so long."""
+    dismissed_s: float = 86400.0
+    """A copy in whose stead others keep the data stays for so long."""
+    bin_s: float = 30 * 86400.0
+    """Data stay for so long that their service keeps no more, or that this computer may keep no more."""
+    steady_share: float = 0.9
+    """A computer votes if it was on for this share of the last `steady_over_s`, or of the time since it joined."""
+    steady_over_s: float = 7 * 86400.0
+    forgiven_s: float = 900.0
+    """So much absence costs no vote: else one restart would, on a computer's first day."""
+
+
 class Config(msgspec.Struct, frozen=True):
     """All sections, and what belongs to no mechanism."""
 
@@ -453,6 +504,7 @@ class Config(msgspec.Struct, frozen=True):
     messaging: MessagingConfig = MessagingConfig()
     happenings: HappeningsConfig = HappeningsConfig()
     secrets: SecretsConfig = SecretsConfig()
+    keeping: KeepingConfig = KeepingConfig()
     frame_bytes_max: int = 256 * 1024
     story_entries_max: int = 256
     requests_pending_max: int = 256
@@ -474,6 +526,8 @@ class Config(msgspec.Struct, frozen=True):
                 raise ValueError(f"{name} must be more than nothing")
         if max(self.presence.refutation_s, self.presence.confirm_s) >= self.presence.lapse_s:
             raise ValueError("no suspicion would become an absence: refutation_s, confirm_s, lapse_s")
+        if self.keeping.lease_s > min(self.keeping.bound_s, self.keeping.start_bound_s):
+            raise ValueError("two could answer at once: lease_s, bound_s, start_bound_s")
         if self.presence.silence_s > self.presence.doubt_s:
             raise ValueError("who is doubted would be let go before it is silent: silence_s, doubt_s")
         if self.election.echo_silence_s < self.presence.echo_s:

@@ -386,6 +386,10 @@ class CatalogueChanged(Conclusion, frozen=True):
     services: tuple[ServiceId, ...]
 
 
+class SeatsTold(Conclusion, frozen=True):
+    """The seats of a service have said how they stand."""
+
+
 class NamesChanged(Conclusion, frozen=True):
     """Paths lead to other objects than before."""
 

@@ -28,6 +28,8 @@ class Own:
         self, contribution: Contribution, environments: tuple[str, ...], disk_full: bool = False
     ) -> None:
         self.disk_full = disk_full
+        self.steady = True
+        """Whether this computer is nearly always on (`presence/last_seen.py`)."""
         self.given = contribution
         """What the owner decided, whatever the group lets such a member's computers carry."""
         self.role: Role | None = None

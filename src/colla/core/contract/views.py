@@ -98,7 +98,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     `start` is the node's start number (persisted, grows by one at each start), `revision` counts changes within
     it: (start, revision) orders announcements of one node. `addresses` are where it can be reached;
     `reachable` tells that anybody gets through there unasked, so that no router stands in the way. `disk_full`: it writes
-    nothing in this start. `began_ms` (Unix time) tells apart lives that count alike.
+    nothing in this start. `began_ms` (Unix time) tells apart lives that count alike. `steady`: it is nearly always on.
     """
 
     node: NodeId
@@ -111,6 +111,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     reachable: bool = False
     disk_full: bool = False
     began_ms: int = 0
+    steady: bool = True
 
 
 class PresencePhase(enum.StrEnum):

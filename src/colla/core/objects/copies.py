@@ -116,6 +116,8 @@ class Holdings:
 
     def __init__(self, held: Iterable[tuple[ObjectId, int]], remnants: Iterable[ObjectId] = ()) -> None:
         self._sizes: dict[ObjectId, int] = dict(held)
+        self.beside_bytes: Callable[[], int] = lambda: 0
+        """What the seats of services that keep data take of the same disk."""
         self._remnants: dict[ObjectId, None] = dict.fromkeys(remnants)
         self._own: dict[ObjectId, None] = {}
 
@@ -131,8 +133,8 @@ class Holdings:
         return tuple(sorted(self._remnants))
 
     def bytes_given(self) -> int:
-        """What the objects take of what the owner gives (shared chunks count once per object: an upper bound)."""
-        return sum(size for held, size in self._sizes.items() if held not in self._own)
+        """What objects and seats take of what the owner gives (shared chunks count once per object: an upper bound)."""
+        return self.beside_bytes() + sum(size for held, size in self._sizes.items() if held not in self._own)
 
     def given(self) -> dict[ObjectId, int]:
         """The objects that take of what the owner gives, with their sizes."""

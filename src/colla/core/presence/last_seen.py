@@ -1,6 +1,8 @@
 """Who comes and goes, told to the people at this node; and when each node was last known here, kept across restarts.
 
-Nothing is decided by it. What is on the disk may be behind by `seen_interval_s` after a crash.
+And for how much of the last days this computer itself was on, by which it gets votes on data or not.
+
+What is on the disk may be behind by `seen_interval_s` after a crash.
 """
 
 from __future__ import annotations
@@ -9,9 +11,16 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from colla.core.contract.bounds import Config
 from colla.core.contract.codec import Timer
 from colla.core.contract.effects import Durable, StoreCell
-from colla.core.contract.events import PresenceChanged, StopRequested
+from colla.core.contract.events import (
+    Conclusion,
+    ContributionChanged,
+    PresenceChanged,
+    Resumed,
+    StopRequested,
+)
 from colla.core.contract.hearing import hears
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.setting import Setting
@@ -21,6 +30,8 @@ from colla.model.errors import UNDECODABLE
 from colla.model.ids import NodeId
 
 CELL = "presence/seen"
+HOURS_CELL = "presence/hours"
+GAPS_MAX = 256
 TOLD = {
     PresencePhase.SUSPECTED: "is suspected to be gone",
     PresencePhase.ABSENT: "is absent",
@@ -41,15 +52,27 @@ class GroupAgent:
     def __init__(self, setting: Setting) -> None:
         self._setting = setting
         self.seen = LastSeen(setting.outbox, setting.durable)
+        self.hours = Hours(setting.config, setting.durable)
 
     def start(self, now: Instant) -> None:
         """The node starts."""
         self._wake(now)
 
     @hears(SeenDue)
-    def seen_due(self, timer: Timer, late_s: float, now: Instant) -> None:
+    def seen_due(self, timer: Timer, late_s: float, now: Instant) -> list[Conclusion]:
         self._note(self._setting.presence.present(), now)
         self._wake(now)
+        return self._judge()
+
+    @hears(Resumed)
+    def resumed(self, gap_s: float, now: Instant) -> list[Conclusion]:
+        self.hours.advance(now)
+        return self._judge()
+
+    def _judge(self) -> list[Conclusion]:
+        own = self._setting.own
+        before, own.steady = own.steady, self.hours.is_steady
+        return [] if own.steady == before else [ContributionChanged()]
 
     @hears(StopRequested)
     def stopping(self, now: Instant) -> None:
@@ -58,7 +81,8 @@ class GroupAgent:
     def _note(self, nodes: Sequence[NodeId], now: Instant) -> None:
         me = self._setting.me
         members = [info.id for info in self._setting.membership.nodes()]
-        self.seen.note([node for node in nodes if node != me], members, now)
+        self.hours.advance(now)
+        self.seen.note([node for node in nodes if node != me], members, now, self.hours.write(now))
 
     def _wake(self, now: Instant) -> None:
         self._setting.outbox.wake_in(self._setting.config.presence.seen_interval_s, SeenDue(), now)
@@ -79,6 +103,52 @@ class GroupAgent:
             self._setting.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 
 
+class Hours:
+    """When this computer was off or asleep. Only it can know: others are not always there to see.
+
+    Time is counted from its first start, by the boot clock; the wall clock only tells how long it was off between two starts.
+    """
+
+    def __init__(self, config: Config, durable: Durable) -> None:
+        """A malformed cell counts as none."""
+        self._config = config
+        self._boot_s = 0.0
+        try:
+            kept = msgspec.msgpack.decode(
+                durable.cells.get(HOURS_CELL, b""), type=tuple[float, float, list[tuple[float, float]]]
+            )
+        except UNDECODABLE:
+            kept = (0.0, 0.0, [])
+        self._wall_s, self._age_s, self._gaps = kept
+
+    def begin(self, now: Instant) -> bool:
+        """The node starts. Returns `is_steady`."""
+        self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
+        self.advance(now)
+        return self.is_steady
+
+    def advance(self, now: Instant) -> None:
+        """It is on now. If that was not said for longer than is usual, it was not in between."""
+        passed_s, self._boot_s = now.boot_s - self._boot_s, now.boot_s
+        self._age_s += passed_s
+        usual_s = self._config.presence.seen_interval_s
+        if passed_s > 2 * usual_s:
+            self._gaps.append((self._age_s, passed_s - usual_s))
+        since_s = self._age_s - self._config.keeping.steady_over_s
+        self._gaps = [
+            (end_s, min(gap_s, end_s - since_s)) for end_s, gap_s in self._gaps[-GAPS_MAX:] if end_s > since_s
+        ]
+
+    @property
+    def is_steady(self) -> bool:
+        config = self._config.keeping
+        allowed_s = (1 - config.steady_share) * min(self._age_s, config.steady_over_s)
+        return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.forgiven_s)
+
+    def write(self, now: Instant) -> StoreCell:
+        return StoreCell(HOURS_CELL, msgspec.msgpack.encode((now.wall_s, self._age_s, self._gaps)))
+
+
 class LastSeen:
     """When each node was last known here, by this node's own wall clock."""
 
@@ -94,12 +164,14 @@ class LastSeen:
         """Unix time in seconds; 0.0 when the node was never seen here."""
         return self._at_s.get(node, 0.0)
 
-    def note(self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant) -> None:
+    def note(
+        self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *also: StoreCell
+    ) -> None:
         """These nodes are here, or were until now; of nodes that are no `members` nothing is kept."""
         at_s = dict(self._at_s)
         at_s.update((node, now.wall_s) for node in nodes)
         known = dict.fromkeys(members)
         at_s = {node: at_s[node] for node in sorted(at_s) if node in known}
-        if at_s != self._at_s:
+        if at_s != self._at_s or also:
             self._at_s = at_s
-            self._outbox.persist(StoreCell(CELL, msgspec.msgpack.encode(at_s)))
+            self._outbox.persist(StoreCell(CELL, msgspec.msgpack.encode(at_s)), *also)

@@ -358,6 +358,7 @@ class Presence:
             self._reachable,
             self._own.disk_full,
             self._began_ms,
+            self._own.steady,
         )
         self.twins.announced(self._identity.node, self._began_ms, now)
         signed = sign_announcement(self._identity, announcement)

@@ -7,6 +7,7 @@
     supervision  its master keeps as many replicas as are wanted, where `decision` says
     executor     a computer is offered a replica, and obeys the service's master
     replicas     the life of each replica there, and what the computer's owner lets run
+    keeping/     if it keeps data: which computers have them, and which one may write
     locating     somebody asks where it is, and why
 
 `dispatcher` composes what masters do. `messages` are all that is said, and `ballots` what makes it count.

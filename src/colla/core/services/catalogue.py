@@ -2,7 +2,7 @@
 
 What is wanted of a service is spread over keys of one subject, its id, so that concurrent changes of different matters do not meet:
 `spec` (what it is), `wanted` (active or not), `replicas` (how many), `adopted` (whose it is now), `delegates` (who else may change
-it), `runs_on` (whose computers may run it), `gone` (the tombstone, without a body); and one key for each `secret`, with its name behind
+it), `runs_on` (whose computers may run it), `origin` (where its data begin), `gone` (the tombstone, without a body); and one key for each `secret`, with its name behind
 the id. The bodies are part of the storage and wire format; those of other kinds are kept and forwarded, whatever they hold.
 
 The id is a hash over the owner's key and 16 random bytes, which every specification carries: so nobody can take a service over by
@@ -33,6 +33,7 @@ from colla.model.service import (
     EPOCH_MAX,
     REPLICAS_MAX,
     SECRETS_MAX,
+    Origin,
     RunsOn,
     SealedSecret,
     Service,
@@ -50,10 +51,11 @@ KIND_GONE = "gone"
 KIND_ADOPTED = "adopted"
 KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
+KIND_ORIGIN = "origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_WANTED, KIND_REPLICAS),
-    *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_GONE),
+    *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_GONE),
 )
 DELEGATES_MAX = 64
 FRONTIERS_MAX = 1024
@@ -139,6 +141,7 @@ decode_replicas = msgspec.msgpack.Decoder(Replicas).decode
 decode_adopted = msgspec.msgpack.Decoder(Adopted).decode
 decode_delegates = msgspec.msgpack.Decoder(Delegates).decode
 decode_entrusted = msgspec.msgpack.Decoder(Entrusted).decode
+decode_origin = msgspec.msgpack.Decoder(Origin).decode
 decode_secret = msgspec.msgpack.Decoder(SecretBody).decode
 
 
@@ -189,6 +192,8 @@ def check_record(record: Record) -> None:
         decode_delegates(body)
     elif kind == KIND_RUNS_ON:
         decode_entrusted(body)
+    elif kind == KIND_ORIGIN:
+        decode_origin(body)
     elif body:
         raise ValueError("a tombstone has no body")
 
@@ -546,6 +551,7 @@ class Catalogue:
         said = undominated(self._said_by(owner, self._versions(KIND_RUNS_ON, service)))
         entrusted = _entrusted(said, adopted, owner)
         kinds = ((KIND_SPEC, valid), (KIND_WANTED, wanted), (KIND_REPLICAS, replicas), (KIND_RUNS_ON, said))
+        origins = authorised(self._membership, self._versions(KIND_ORIGIN, service), *changing)
         merged = Service(
             id=service,
             specification=msgspec.structs.replace(
@@ -555,7 +561,9 @@ class Catalogue:
             active=bool(wanted)
             and decode_wanted(wanted[0].body).active
             and self._membership.member(owner) is not None,
-            replicas=decode_replicas(replicas[0].body).count if replicas else 1,
+            replicas=decode_replicas(replicas[0].body).count
+            if replicas and not body.specification.keeps
+            else 1,
             # Also of one that lost against a concurrent change: somebody may have mastered it.
             epoch=max((decode_wanted(record.body).epoch for record in activations), default=0),
             conflicts=tuple(kind for kind, records in kinds if _in_conflict(records)),
@@ -563,6 +571,7 @@ class Catalogue:
             delegates=delegates,
             secrets=secrets,
             frontiers=entrusted.frontiers + (adopted.entrusted.frontiers if adopted and said else ()),
+            origin=max((decode_origin(record.body) for record in origins), default=Origin()),
         )
         return _Entry(merged, body.claimed or valid[0].stamp, body.nonce, version, entrusted)
 

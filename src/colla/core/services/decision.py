@@ -12,6 +12,9 @@ old version one at a time; where no other executor is free, one stops first, and
 wanted, unless no more than one could be had for long. A surplus is trimmed when it was stable for long, only with executors that
 acknowledged this ballot, never counting doubtful ones as healthy.
 
+Of a service that keeps data one program runs, and there are no spares. Its successor may be prepared while a draining node still serves:
+the pen lets it start only after the other has stopped, and settles it too when two run.
+
 An executor that cannot run the service is *unfit*, with the first hard constraint it violates: judged by what its owner announced, who
 has the last word (`replicas`). Among the fit ones replicas spread first over members, then over sites; then whoever holds the object,
 is less loaded and is present longer scores higher. `choose` takes one at random among the best three of those that spread equally well,
@@ -55,6 +58,7 @@ class Judged(msgspec.Struct, frozen=True):
     leaving: bool = False
     ill: bool = False
     rank: int = 0
+    launched: bool = True
 
     @property
     def outgoing(self) -> bool:
@@ -75,6 +79,7 @@ class Situation(msgspec.Struct, frozen=True):
     trim_now: bool
     hopeful: bool = False
     short_for_long: bool = False
+    keeps: bool = False
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -93,6 +98,8 @@ class Decision(msgspec.Struct, frozen=True):
 
 def decide(situation: Situation) -> Decision:
     """See the module's docstring."""
+    if situation.keeps:
+        return _decide_for_data(situation)
     alive = [item for item in situation.replicas if not item.ordered]
     outgoing = [item for item in alive if item.outgoing]
     staying = [item for item in alive if not item.outgoing]
@@ -122,6 +129,22 @@ def decide(situation: Situation) -> Decision:
         trims=trims,
         surplus=surplus,
         missing=max(0, wanted - len(healthy) - len(filling)),
+    )
+
+
+def _decide_for_data(situation: Situation) -> Decision:
+    alive = [item for item in situation.replicas if not item.ordered]
+    staying = [item for item in alive if not item.leaving]
+    heard = [item for item in alive if item.acknowledged and not item.doubtful]
+    runs = any(item.launched and not item.outgoing for item in heard)
+    stops = [item.node for item in heard if (item.ill if item.launched else runs or item.leaving)]
+    # Where one is stopping, the data are warmest: it is worth waiting for that place.
+    stopping = any(
+        item.ordered and not (item.leaving or item.doubtful or item.ill) for item in situation.replicas
+    )
+    starts = not (staying or situation.offers or stopping)
+    return Decision(
+        starts=int(starts), stops=tuple(stops), missing=int(not any(item.serving for item in heard))
     )
 
 

@@ -21,6 +21,7 @@ from colla.core.contract.events import (
     PresenceChanged,
     RecordsMerged,
     Resumed,
+    SeatsTold,
     StopRequested,
 )
 from colla.core.contract.hearing import hears
@@ -55,7 +56,7 @@ from colla.core.services.messages import (
     ReplicaReport,
     StopAnswer,
 )
-from colla.core.services.supervision import CheckDue, Learned, Supervisor
+from colla.core.services.supervision import CheckDue, Learned, SeatsView, Supervisor
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot, Location
@@ -108,14 +109,14 @@ Question = Locate | LocationFailed | AskWhy | KeysQuery
 class Dispatcher:
     """See the module's docstring. A node that carries no dispatcher has one that does nothing."""
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: Setting, seats: SeatsView) -> None:
         self._setting = setting
         self._config = setting.config.election
         rule = founded_rule(setting)
         self._masteries = Masteries(setting)
         self._candidacies = Candidacies(setting, rule, self._masteries, self._claimed)
         self._agreement = Agreement(setting, rule, self._masteries, self._candidacies)
-        self._supervisor = Supervisor(setting, self._masteries)
+        self._supervisor = Supervisor(setting, self._masteries, seats)
         self._answering = Answering(setting, self._masteries, self._supervisor)
         self._review_alarm = Alarm(setting.outbox, ReviewDue)
         self._epoch = 0
@@ -238,6 +239,13 @@ class Dispatcher:
         for service in self._setting.catalogue.services() if self._carried else ():
             if not service.specification.runs_on.anybody:
                 self._follow(service.id, now)
+
+    @hears(SeatsTold)
+    def seats_told(self, now: Instant) -> None:
+        """Now it is known where a program that keeps data should start."""
+        if self._carried:
+            self._supervisor.evaluate_all(now)
+            self._finish(now)
 
     @hears(StopRequested)
     def stopping(self, now: Instant) -> None:

@@ -3,7 +3,7 @@
 It has the replicas (`replicas`), obeys masters by their ballots, and asks them for the keys of secrets. At the start it surveys what
 runs, adopts what it knows and stops the rest; until then it accepts nothing. It stops, without any order, what its own catalogue shows
 inactive or eliminated and what its owner does not give any more; all else it keeps running, also when it hears from nobody:
-availability first.
+availability first. Only programs that keep data start and stop by the pen (`keeping`).
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ from colla.core.services.replicas import (
     ObjectsHere,
     Owner,
     OwnReplica,
+    PensHere,
+    ProgramPhase,
     Running,
     Stage,
     StartSlotDue,
@@ -615,9 +617,13 @@ PARTNERS_PURPOSE = "running"
 class Executor:
     """See the module's docstring. `secrets` are those of services that this node can read."""
 
-    def __init__(self, setting: Setting, holdings: ObjectsHere, secrets: SecretsHere) -> None:
+    def __init__(
+        self, setting: Setting, holdings: ObjectsHere, secrets: SecretsHere, pens: Callable[[], PensHere]
+    ) -> None:
+        self._pens = pens
+        self._secrets = secrets
         self._setting = setting
-        self._running = Running(setting, holdings, self._owner, secrets, self._flush)
+        self._running = Running(setting, holdings, self._owner, secrets, self._flush, pens)
         self._obeying = Obeying(setting, self._running)
         obeyed = self._obeying.floors.obeyed
         self._entrusting = Entrusting(setting, self._running, secrets, obeyed)
@@ -645,6 +651,32 @@ class Executor:
         """The master that this node's replica of the service obeys, or b""."""
         own = self._running.table.of(service)
         return self._obeying.floors.obeyed(service).node if own is not None else NO_BALLOT.node
+
+    # What the pen asks for: `keeping.keeper.ProgramsHere`.
+
+    def program(self, service: ServiceId) -> ProgramPhase:
+        return self._running.program(service)
+
+    def lacks_keys(self, service: ServiceId) -> bool:
+        return bool(self._secrets.lacking(service))
+
+    def prepare(self, service: Service, holder: NodeId, now: Instant) -> None:
+        """A seat may have to run the program at any moment: it fetches the files ahead."""
+        self._running.preseed(Preseed(service.id, service.specification.version, (holder,)), now)
+
+    def end_program(self, service: ServiceId, why: str, now: Instant) -> None:
+        """Stop the service's replica here, if it keeps data."""
+        own = self._running.table.of(service)
+        if own is not None and own.specification.keeps is not None and not own.going:
+            self._running.stop(own, 0.0, why, now)
+            self._flush(now)
+
+    def await_pen(self, service: ServiceId, why: str, now: Instant) -> None:
+        """Why a replica that waits for the pen has to wait on; empty: it is launched."""
+        own = self._running.table.of(service)
+        if own is not None and own.stage is Stage.AWAITING and (not why or why != own.detail):
+            self._running.await_pen(own, why)
+            self._flush(now)
 
     # What it hears.
 
@@ -779,7 +811,11 @@ class Executor:
 
     def _flush(self, now: Instant) -> None:
         self._entrusting.look(now)
-        self._obeying.report(self._running.take_changes(), now)
+        self._running.renew(now)
+        changes = self._running.take_changes()
+        self._obeying.report(changes, now)
+        for service in changes.services:
+            self._pens().program_changed(service, now)
         partners = self._obeying.partners()
         if partners != self._partners:
             self._partners = partners

@@ -13,6 +13,10 @@ Transitions of one replica:
     queued                      nobody holds the object         -> -                failed, backed off
     fetching                    ObjectFetched                   -> launching
     queued, fetching            a secret was changed just now   -> entrusting
+    queued, fetching            object here, and it keeps data  -> awaiting         the pen is asked for
+    awaiting                    this computer holds the pen     -> launching
+    awaiting                    a secret was changed just now   -> entrusting
+    awaiting                    told to stop                    -> -                nothing was launched yet
     fetching                    FetchFailed                     -> -                failed, backed off
     launching                   ReplicaLaunched                 -> starting
     launching                   LaunchFailed                    -> -                failed, backed off
@@ -34,7 +38,8 @@ the replica is known not to run. So a crash between any two effects leaves eithe
 (dropped) or a replica with its cell (adopted); a replica that the survey finds without a cell is stopped.
 
 What this node's catalogue shows inactive, eliminated or another's to run, and what its owner does not give any more, stops at once and
-without any order; everything else goes on, also when nobody is heard.
+without any order; everything else goes on, also when nobody is heard. But a program that keeps data runs only with the pen
+(`keeping`), and makes room for its next version by itself, as soon as that could start here.
 """
 
 from __future__ import annotations
@@ -125,6 +130,7 @@ class Stage(enum.StrEnum):
     ENTRUSTING = "entrusting"
     QUEUED = "queued"
     FETCHING = "fetching"
+    AWAITING = "awaiting"
     LAUNCHING = "launching"
     STARTING = "starting"
     READY = "ready"
@@ -138,6 +144,7 @@ PHASES = {
     Stage.ENTRUSTING: ReplicaPhase.PREPARING,
     Stage.QUEUED: ReplicaPhase.PREPARING,
     Stage.FETCHING: ReplicaPhase.PREPARING,
+    Stage.AWAITING: ReplicaPhase.PREPARING,
     Stage.LAUNCHING: ReplicaPhase.STARTING,
     Stage.STARTING: ReplicaPhase.STARTING,
     Stage.READY: ReplicaPhase.READY,
@@ -145,9 +152,30 @@ PHASES = {
     Stage.LEAVING: ReplicaPhase.STOPPING,
     Stage.STOPPING: ReplicaPhase.STOPPING,
 }
-UNLAUNCHED = (Stage.RESERVING, Stage.ENTRUSTING, Stage.QUEUED, Stage.FETCHING)
+UNLAUNCHED = (Stage.RESERVING, Stage.ENTRUSTING, Stage.QUEUED, Stage.FETCHING, Stage.AWAITING)
 IN_SLOT = (Stage.FETCHING, Stage.LAUNCHING, Stage.STARTING)
 RUNS = (Stage.STARTING, Stage.READY, Stage.UNHEALTHY)
+
+
+class ProgramPhase(enum.Enum):
+    """A replica that keeps data, as far as its pen is concerned."""
+
+    NONE = "there is none"
+    UNKNOWN = "one of an earlier start may run"
+    COMES = "its files or secrets are not here yet"
+    WAITS = "it lacks only the pen"
+    RUNS = "it was launched"
+    ENDS = "it was told to stop"
+
+
+class PensHere(Protocol):
+    """What the executor needs of `keeping`."""
+
+    leaving: bool
+
+    def refuses(self, service: ServiceId, now: Instant) -> str: ...
+    def seated(self) -> list[ServiceId]: ...
+    def program_changed(self, service: ServiceId, now: Instant) -> None: ...
 
 
 class OwnReplica(msgspec.Struct):
@@ -173,6 +201,8 @@ class OwnReplica(msgspec.Struct):
     stop_due: bool = False
     asked_s: float | None = None
     asked: int = 0
+    renew_s: float = 0.0
+    """The files of its next version are not asked for again before this."""
 
     @property
     def version(self) -> int:
@@ -301,7 +331,9 @@ class Running:
         owner: Callable[[], Owner],
         secrets: SecretsHere,
         finished: Callable[[Instant], None],
+        pens: Callable[[], PensHere],
     ) -> None:
+        self._pens = pens
         self._setting = setting
         self._config = setting.config.supervision
         self._holdings = holdings
@@ -348,6 +380,8 @@ class Running:
         pause_s = self.backoff.left_s(service, specification.version, now)
         if pause_s > 0:
             return Unwilling("backing_off", f"it failed here lately; next try in {pause_s:.0f} s", pause_s)
+        if specification.keeps is not None and (why := self._pens().refuses(service, now)):
+            return Unwilling("no_seat", why, SOON_S)
         name, holds = self._member_name(specification), self.holds(specification.object)
         unwilling = refuses_one_more(self._owner(), specification, name, self.capacity(), holds)
         return unwilling or self._refuses_share(specification)
@@ -423,7 +457,8 @@ class Running:
             return
         own.stage = Stage.LEAVING
         self._changed(own.service)
-        if drain_s > 0:
+        # No other replica could take the requests of one that keeps data.
+        if drain_s > 0 and own.specification.keeps is None:
             self._setting.outbox.wake_in(drain_s, DrainDue(own.id), now)
         else:
             self._stop_now(own)
@@ -437,12 +472,14 @@ class Running:
         if self.holds(specification.object) or specification.object in self._preseeds:
             return
         if self.refuses(message.service, specification, now) is None:
-            holders = self._holders(specification.object, message.holders)
-            if holders:
-                self._preseeds[specification.object] = None
-                then = self.after(lambda outcome, now: self._preseeds.pop(specification.object))
-                request = self._setting.outbox.new_id(then)
-                self._setting.outbox.put(FetchObject(request, specification.object, holders))
+            self._fetch_ahead(specification.object, message.holders)
+
+    def _fetch_ahead(self, wanted: ObjectId, hints: tuple[NodeId, ...]) -> None:
+        holders = self._holders(wanted, hints)
+        if holders:
+            self._preseeds[wanted] = None
+            request = self._setting.outbox.new_id(self.after(lambda outcome, now: self._preseeds.pop(wanted)))
+            self._setting.outbox.put(FetchObject(request, wanted, holders))
 
     def holds(self, wanted: ObjectId) -> bool:
         """Whether the object is on this node's disk."""
@@ -452,6 +489,49 @@ class Running:
         """The replica as masters are told of it now."""
         draining = self._owner().contribution.draining
         return self.table.shown(own, self._setting.me, draining=draining)
+
+    # Programs that keep data.
+
+    def program(self, service: ServiceId) -> ProgramPhase:
+        own = self.table.of(service)
+        if own is None:
+            cells = self.table.remembered.values()
+            kinds = [
+                one.specification.environment
+                for one in cells
+                if one.service == service and one.specification.keeps
+            ]
+            unknown = any(kind in self._owner().contribution.environments for kind in kinds)
+            return ProgramPhase.UNKNOWN if unknown else ProgramPhase.NONE
+        if own.specification.keeps is None:
+            return ProgramPhase.NONE
+        if own.stage in UNLAUNCHED:
+            return ProgramPhase.WAITS if own.stage is Stage.AWAITING else ProgramPhase.COMES
+        return ProgramPhase.ENDS if own.going else ProgramPhase.RUNS
+
+    def await_pen(self, own: OwnReplica, why: str) -> None:
+        """Why the replica has to wait on; if nothing is said, it is launched."""
+        own.detail = why
+        self._changed(own.service)
+        if not why:
+            self._launch(own)
+
+    def renew(self, now: Instant) -> None:
+        """Two versions cannot share data: the old one serves until the new one's files and secrets are here, and no longer."""
+        for own in self.table.all():
+            service = self._setting.catalogue.service(own.service)
+            if service is None or service.specification.keeps is None or own.going:
+                continue
+            wanted = service.specification
+            if own.version == wanted.version or service.lacking or self._secrets.lacking(own.service):
+                continue
+            if self.holds(wanted.object) or own.stage in UNLAUNCHED or own.specification.keeps is None:
+                self.stop(own, 0.0, "replaced", now)
+            elif wanted.object_bytes > self.capacity().disk_free_bytes:
+                self.stop(own, 0.0, "its new version has no room here", now)
+            elif now.boot_s >= own.renew_s and wanted.object not in self._preseeds:
+                own.renew_s = now.boot_s + SOON_S
+                self._fetch_ahead(wanted.object, ())
 
     # Enforcing.
 
@@ -530,6 +610,8 @@ class Running:
             self._failed(own, f"its object could not be fetched: {outcome.why}", now)
         else:
             self._launch(own)
+            if own.stage is Stage.AWAITING:
+                self._fill_slots(now)
 
     def _launched(self, own: OwnReplica, outcome: Outcome, now: Instant) -> None:
         failed = isinstance(outcome, LaunchFailed)
@@ -642,7 +724,7 @@ class Running:
             self.survey()
         else:
             self._drop_vanished(expected, listed, now)
-        self._secrets.tidy([own.service for own in self.table.all()], now)
+        self._secrets.tidy([own.service for own in self.table.all()] + self._pens().seated(), now)
         self.enforce(now)
         self._fill_slots(now)
 
@@ -726,6 +808,9 @@ class Running:
             # One was changed while it waited: half configured it must not start.
             own.stage = Stage.ENTRUSTING
             return
+        if own.specification.keeps is not None and own.stage is not Stage.AWAITING:
+            own.stage = Stage.AWAITING
+            return
         own.stage = Stage.LAUNCHING
         request, secrets = self._ask(own, self._launched), self._secrets.reveal(own.service)
         launch = LaunchReplica(request, own.id, own.service, own.specification, secrets)
@@ -739,6 +824,8 @@ class Running:
         own.stage = Stage.STOPPING
         request = self._ask(own, self._stopped)
         grace_s = min(own.specification.stop_grace_s, self._config.stop_grace_max_s)
+        if self._pens().leaving:
+            grace_s = min(grace_s, self._setting.config.keeping.hand_over_s / 2)
         self._changed(own.service)
         self._setting.outbox.put(StopReplica(request, own.id, grace_s))
 

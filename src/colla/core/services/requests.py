@@ -15,11 +15,17 @@ from colla.core.contract.hearing import hears
 from colla.core.contract.setting import Setting
 from colla.core.contract.time import Instant
 from colla.core.records.spreading import Writes
-from colla.core.services.catalogue import Catalogue
+from colla.core.services.catalogue import KIND_ORIGIN, Catalogue, Items
+from colla.core.services.keeping import rules, seating
+from colla.core.services.keeping.requests import TakeOver
 from colla.core.services.secrets import SecretWriting
-from colla.model.ids import MemberId, ServiceId
-from colla.model.record import TOPIC_CATALOGUE, Key
-from colla.model.service import Hidden, RunsOn, SignedSpecification
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.record import TOPIC_CATALOGUE, Key, encode_body
+from colla.model.service import EPOCH_MAX, Hidden, Origin, RunsOn, Service, SignedSpecification
+
+FIRST_EPOCH_MAX = 2**30
+"""The first epoch of a service's data is drawn by lot, so that two who deploy at once do not share it."""
 
 
 class CreateService(Change, frozen=True):
@@ -109,7 +115,12 @@ Existing = (
     | AdoptService
     | NameDelegates
     | EntrustService
+    | TakeOver
 )
+
+
+def _origin_items(service: ServiceId, origin: Origin | None) -> Items:
+    return [] if origin is None else [(Key(KIND_ORIGIN, service), encode_body(origin))]
 
 
 class ServiceRequests:
@@ -127,19 +138,27 @@ class ServiceRequests:
         me = self._setting.member()
         specification = msgspec.structs.replace(request.specification, owner=me, version=1)
         rng = self._setting.rng
+        origin = None
+        if specification.keeps is not None:
+            specification, origin = self._with_data(specification, None)
         service, items = self._catalogue.create(rng, specification, request.active, request.replicas, me)
-        self._write(request_id, service, items, now)
+        self._write(request_id, service, _origin_items(service, origin) + items, now)
 
     @hears(*get_args(Existing))
     def change(self, request_id: int, request: Existing, now: Instant) -> None:
         """Change what exists."""
-        self._write(request_id, request.service, self._items(request), now)
+        self._write(request_id, request.service, self._items(request, now), now)
 
-    def _items(self, request: Existing) -> Sequence[tuple[Key, bytes]]:
+    def _items(self, request: Existing, now: Instant) -> Sequence[tuple[Key, bytes]]:
         me, service = self._setting.member(), request.service
         match request:
             case ModifyService(specification=specification):
-                return self._catalogue.modify(service, specification, me)
+                specification, origin = self._with_data(
+                    specification, self._catalogue.changeable(service, me)
+                )
+                return _origin_items(service, origin) + self._catalogue.modify(service, specification, me)
+            case TakeOver(node=node):
+                return self._take_over(self._catalogue.changeable(service, me), node, now)
             case SetActive(active=active):
                 change = self._catalogue.activate if active else self._catalogue.deactivate
                 return change(service, me)
@@ -159,6 +178,38 @@ class ServiceRequests:
                 return self._catalogue.entrust(service, runs_on, me)
             case _:
                 assert_never(request)
+
+    def _with_data(
+        self, specification: SignedSpecification, before: Service | None
+    ) -> tuple[SignedSpecification, Origin | None]:
+        """What is decided once for a service that keeps data: its kind of writes unless that is said, and its first seat."""
+        keeps, replace = specification.keeps, msgspec.structs.replace
+        if keeps is None:
+            return specification, None
+        after = Service(ServiceId(b""), specification, True, 1)
+        if before is not None:
+            runs_on = (before.specification if specification.runs_on.anybody else specification).runs_on
+            after = replace(
+                before,
+                specification=replace(specification, owner=before.specification.owner, runs_on=runs_on),
+            )
+        here = seating.prospects(self._setting, after)
+        unsaid = before.writes if before and before.seats else seating.fitting_writes(here, keeps.seats)
+        specification = replace(specification, keeps=replace(keeps, writes=keeps.writes or unsaid))
+        if after.origin.epoch:
+            return specification, None
+        epoch = self._setting.rng.randint(1, FIRST_EPOCH_MAX)
+        return specification, Origin(epoch, seating.first_seat(here, self._setting.me))
+
+    def _take_over(self, service: Service, node: NodeId, now: Instant) -> Items:
+        if not service.seats:
+            raise CollaError("not_found", f"{service.name} keeps no data.", "There is nothing to take over.")
+        if not rules.counts(self._setting, service.id, node):
+            message = f"{self._setting.name(node)} may not run {service.name}."
+            raise CollaError("not_found", message, f"`colla data {service.name}` shows who has its data.")
+        # By the clock, so that of two people who do not hear of each other the later one has the last word.
+        epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
+        return _origin_items(service.id, Origin(epoch, node))
 
     def _write(
         self, request_id: int, service: ServiceId, items: Sequence[tuple[Key, bytes]], now: Instant

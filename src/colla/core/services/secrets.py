@@ -329,12 +329,25 @@ class Confidant:
         service = self._setting.catalogue.service(errand.service)
         if service is None or not service.active or not self._is_master(errand.service, peer, now):
             return
+        self._give(service, errand, peer)
+
+    def give_seat(self, service_id: ServiceId, seat: NodeId) -> None:
+        """This computer holds the pen, and may be the only one here with the keys: who is to succeed it needs them before."""
+        service = self._setting.catalogue.service(service_id)
+        if service is not None and service.active:
+            self._give(
+                service,
+                KeysErrand(service_id, tuple(one.id for one in service.secrets), seat),
+                self._setting.me,
+            )
+
+    def _give(self, service: Service, errand: KeysErrand, chooser: NodeId) -> None:
         belongs = self._setting.membership.owner_of(errand.node) is not None
         if not belongs or errand.node not in self._setting.executors_for(errand.service):
             return
         sealed = self._keyring.give(service, errand.secrets, errand.node)
         if sealed is not None:
-            self._tell(service, errand, peer)
+            self._tell(service, errand, chooser)
             self._setting.outbox.send(errand.node, KeysAnswer(errand.service, sealed))
 
     def _tell(self, service: Service, errand: KeysErrand, master: NodeId) -> None:

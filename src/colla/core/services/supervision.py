@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import inf
+from typing import Protocol
 
 import msgspec
 
@@ -159,10 +160,17 @@ class Learned(msgspec.Struct, frozen=True):
     obeyed: tuple[tuple[ServiceId, Ballot], ...] = ()
 
 
+class SeatsView(Protocol):
+    """What a master needs to know of a service that keeps data (`keeping/inquiry.py`). None: the seats are being asked."""
+
+    def warmest(self, service: Service, now: Instant) -> list[NodeId] | None: ...
+
+
 class Supervisor:
     """All services that this node masters."""
 
-    def __init__(self, setting: Setting, masteries: Masteries) -> None:
+    def __init__(self, setting: Setting, masteries: Masteries, seats: SeatsView) -> None:
+        self._seats = seats
         self._setting = setting
         self._config = setting.config.supervision
         self._mine = masteries.mine
@@ -248,6 +256,10 @@ class Supervisor:
                 self._setting.outbox.notify("missing_secrets", text, service=mastery.service)
             return
         decision = self._decide(mastery, service, now)
+        # Asking the seats also lets two holders of the pen hear of each other.
+        in_question = service.specification.keeps and (decision.starts or len(mastery.replicas) > 1)
+        if in_question and self._seats.warmest(service, now) is None:
+            return
         self._stop_some(mastery, decision, now)
         spares = decision.spares if decision.spares and self._spares_left(now) > 0 else 0
         started = 0
@@ -277,6 +289,7 @@ class Supervisor:
             may_spare=any(item.doubtful for item in replicas) and self._may_spare(now),
             trim_now=mastery.trim_now,
             short_for_long=now.boot_s - (mastery.short_since_s or now.boot_s) >= self._config.trim_after_s,
+            keeps=service.specification.keeps is not None,
         )
         decision = decide(situation)
         if not decision.surplus:
@@ -307,6 +320,7 @@ class Supervisor:
             old=reported.replica.version != service.specification.version,
             leaving=leaving or phase is ReplicaPhase.DRAINING,
             ill=now.boot_s - reported.phase_since_s >= self._patience_s(phase),
+            launched=phase is not ReplicaPhase.PREPARING,
         )
 
     def _patience_s(self, phase: ReplicaPhase) -> float:
@@ -471,6 +485,8 @@ class Supervisor:
         """Offer a replica to one of the best executors. Returns whether there is any."""
         verdicts = self._verdicts(mastery, service, now)
         available = [v for v in verdicts if v.fit and not self._blocked(mastery, v.node, now)]
+        if service.specification.keeps is not None:
+            available = self._warm_first(mastery, service, verdicts, available, now)
         chosen = choose(available, self._setting.rng, self._config.best_choices)
         if chosen is None:
             return False
@@ -489,6 +505,22 @@ class Supervisor:
             )
             self._setting.outbox.notify("spare_started", text, service=mastery.service, node=node)
         return True
+
+    def _warm_first(
+        self,
+        mastery: Mastery,
+        service: Service,
+        verdicts: list[Verdict],
+        available: list[Verdict],
+        now: Instant,
+    ) -> list[Verdict]:
+        """The seat that is farthest. Who would have to copy the data gets its turn only when no seat is to be hoped for."""
+        fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
+        seats = [fit[node] for node in self._seats.warmest(service, now) or () if node in fit]
+        free = [verdict for verdict in seats if verdict in available]
+        if free or any(self._is_hopeful(mastery, verdict.node, now) for verdict in seats):
+            return free[:1]
+        return available
 
     def _stop_some(self, mastery: Mastery, decision: Decision, now: Instant) -> None:
         for node in decision.stops:

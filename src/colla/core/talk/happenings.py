@@ -70,6 +70,7 @@ TOLD_TO_ALL = {
     "replica_stopped": "stopped",
     "refused": "refused",
     "keys_given": "keys_given",
+    "branched": "branched",
 }
 """Kinds of notices that concern the whole group, and of the events that they become."""
 ALWAYS_TOLD = ("keys_given", "exec")

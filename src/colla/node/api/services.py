@@ -280,10 +280,7 @@ def _keeps(
         ]
         as_before = {name: getattr(before, name) for name in unsaid}
         return msgspec.structs.replace(said, folders=(*before.folders, *added), **as_before)
-    if "writes" not in unsaid:
-        return said
-    many = len(call.core.setting.executors()) >= VOTERS_FOR_CONSISTENT
-    return msgspec.structs.replace(said, writes="consistent" if many else "available")
+    return msgspec.structs.replace(said, writes=None) if "writes" in unsaid else said
 
 
 @routes.post("services/{name}/activate", *_WRITING)

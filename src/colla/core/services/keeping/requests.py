@@ -30,3 +30,9 @@ class HoldProgram(Request, frozen=True):
 
     service: ServiceId
     seconds: float
+
+
+class HandOverData(Request, frozen=True):
+    """This computer is about to go: stop the programs that keep data, and give pens and votes to others. Answer: None, when
+    that is done or nobody is here to take them. It takes none again until it has slept or started anew.
+    """

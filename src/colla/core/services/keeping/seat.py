@@ -1,0 +1,360 @@
+"""This computer's seat of one service: what it has promised, whom it follows, and the one thing at a time that its disk does.
+
+Invariants: a promise is on the disk, and the seat fenced, before anybody is told of it; a charter is on the disk before it is echoed;
+a state's line is on the disk before that state; what would be lost by following is put aside first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.contract.effects import FenceSeat, FollowPen, PutAside, SeatEffect, StoreCell
+from colla.core.contract.events import Outcome, SeatFailed, SeatStood
+from colla.core.contract.setting import Setting
+from colla.core.contract.time import NEVER, Instant
+from colla.core.services.keeping import branches, rules
+from colla.core.services.keeping.messages import (
+    REIGNS_MAX,
+    Charter,
+    Line,
+    Mark,
+    PenBeat,
+    PenEcho,
+    PenRefusal,
+    Reign,
+    Standing,
+)
+from colla.model.ids import NodeId, ServiceId
+from colla.model.keeping import (
+    COUNT_MAX,
+    NO_PEN,
+    NOWHERE,
+    SENTENCE_CHARS_MAX,
+    PenBallot,
+    Position,
+    SeatContents,
+)
+
+CELL_PREFIX = "pen/"
+
+
+class PenCell(msgspec.Struct, frozen=True, array_like=True):
+    """What is on the disk of a seat beside its data. `lines`: of the state that it has, and of that which it is getting.
+    `dismissed_ms`, `binned_ms`: since when others keep the data in its stead, and since when nobody wants them (Unix time).
+    """
+
+    promised: PenBallot = NO_PEN
+    charter: Charter | None = None
+    lines: tuple[Line, ...] = ()
+    marks: tuple[Mark, ...] = ()
+    dismissed_ms: int = 0
+    binned_ms: int = 0
+
+
+class Seat:
+    """`changed` is told whenever the disk has done something."""
+
+    def __init__(
+        self,
+        setting: Setting,
+        service: ServiceId,
+        cell: PenCell,
+        changed: Callable[[Instant], None],
+        now: Instant,
+    ) -> None:
+        self._setting = setting
+        self._config = setting.config.keeping
+        self._changed = changed
+        self.service = service
+        self.cell = self.durable = self._stored = cell
+        self._stored_s = NEVER
+        self.contents = SeatContents()
+        self.surveyed = False
+        """Whether the disk has told its contents in this start."""
+        self.fenced = False
+        """Whether `contents` are exact, and stay so."""
+        self.follows = False
+        self._doing: int | None = None
+        self._trouble, self._trouble_s = "", NEVER
+        # Whom it echoed before this start is forgotten, but it cannot have been anybody else.
+        self._lease = (cell.promised.node, now.boot_s + self._config.start_bound_s)
+        self._asked, self._asked_s = NO_PEN, NEVER
+        self._objected = self._laid = NO_PEN
+        self._aside = NOWHERE
+        self._beat: PenBeat | None = None
+        self._echoed: PenEcho | None = None
+        self.heard_s = NEVER
+        """When a holder was last heard of, this computer too."""
+        self.fence()
+
+    # The disk.
+
+    @property
+    def busy(self) -> bool:
+        return self._doing is not None
+
+    def do(
+        self, effect: Callable[[ServiceId, int], SeatEffect], then: Callable[[str, Instant], None]
+    ) -> None:
+        """`then` is told why it failed, or an empty text; nothing, if the seat was fenced anew meanwhile."""
+
+        def ended(outcome: Outcome, now: Instant) -> None:
+            if outcome.id != self._doing:
+                return
+            self._doing = None
+            if isinstance(outcome, SeatStood):
+                self.contents, self.surveyed = outcome.contents, True
+            then((outcome.why or "it failed") if isinstance(outcome, SeatFailed) else "", now)
+            self._changed(now)
+
+        self._doing = self._setting.outbox.new_id(ended)
+        self._setting.outbox.put(effect(self.service, self._doing))
+
+    def fence(self) -> None:
+        """Take nothing more from anybody; who was promised last may read."""
+
+        def done(why: str, now: Instant) -> None:
+            self.fenced = not why
+            self.failed(why, now)
+
+        self.fenced = self.follows = False
+        self.do(partial(FenceSeat, reader=self.cell.promised.node), done)
+
+    def failed(self, why: str, now: Instant) -> None:
+        """Unless `why` is empty, the disk is left alone for a while."""
+        if why:
+            self._trouble, self._trouble_s = why[:SENTENCE_CHARS_MAX], now.boot_s
+
+    def trouble(self, now: Instant) -> str:
+        return self._trouble if now.boot_s - self._trouble_s < self._config.trouble_s else ""
+
+    def store(self, cell: PenCell, now: Instant) -> None:
+        """Whatever is put into the outbox from now on waits until this is on the disk."""
+
+        def done(outcome: Outcome, now: Instant) -> None:
+            self.durable = cell
+            self._changed(now)
+
+        self.cell = cell
+        if cell != self._stored:
+            self._stored, self._stored_s = cell, now.boot_s
+            write = StoreCell(CELL_PREFIX + self.service.hex(), msgspec.msgpack.encode(cell))
+            self._setting.outbox.persist(write, then=done)
+
+    # What it has.
+
+    def _line_of(self, ballot: PenBallot) -> Line:
+        return next((line for line in self.cell.lines if line[-1].ballot == ballot), ())
+
+    @property
+    def line(self) -> Line:
+        """That of the state which it has."""
+        at = self.contents.position
+        if at == NOWHERE:
+            return ()
+        *ancestors, last = self._line_of(at.ballot) or (Reign(at.ballot, 0),)
+        return (*ancestors, replace(last, number=at.number))
+
+    def expect(self, line: Line) -> None:
+        """The fenced seat is about to get this state. To be stored before it does."""
+        lines = {one[-1].ballot: one[-REIGNS_MAX:] for one in (self.line, line) if one}
+        self.cell = replace(self.cell, lines=tuple(lines.values()))
+
+    def revision(self, ballot: PenBallot) -> int:
+        """Which charter of this ballot is on the disk; -1 for none."""
+        charter = self.durable.charter
+        return charter.revision if charter is not None and charter.ballot == ballot else -1
+
+    def mark(self, heard: Iterable[Mark]) -> None:
+        """Remember the most that was heard of those who vote."""
+        most = {node: Mark(node) for node in self.cell.charter.voting} if self.cell.charter else {}
+        keeping = (
+            [node for one in self.cell.charter.seatings for node in one.voters] if self.cell.charter else []
+        )
+        for one in (*self.cell.marks, *heard):
+            if (known := most.get(one.node)) is not None:
+                kept = max(known.kept, one.kept) if one.node in keeping else NOWHERE
+                most[one.node] = Mark(one.node, max(known.accepted, one.accepted), kept)
+        self.cell = replace(self.cell, marks=tuple(most.values()))
+
+    def note(self, beat: PenBeat, now: Instant) -> None:
+        """Keep what a beat of the accepted ballot counts. It reaches the disk now and then; at once if the first answer left."""
+        charter, reign, ballot = self.cell.charter, beat.reign, beat.reign.ballot
+        known = self._line_of(ballot)
+        if charter is None or not known:
+            return
+        if beat.revision == charter.revision:
+            self.mark(
+                Mark(node, *(Position(ballot, count) if count >= 0 else NOWHERE for count in counts))
+                for node, counts in zip(charter.voting, beat.heard, strict=False)
+            )
+        lines = tuple((*line[:-1], reign) if line is known else line for line in self.cell.lines)
+        self.cell = replace(self.cell, lines=lines)
+        if (reign.answers and not known[-1].answers) or now.boot_s - self._stored_s >= self._config.note_s:
+            self.store(self.cell, now)
+
+    def standing(self, awake_s: float, now: Instant) -> Standing:
+        """`awake_s`: when this computer started or woke."""
+        cell, bound_to = self.cell, self.leased_to(now)
+        if bound_to is None and now.boot_s - self._asked_s < self._config.courtesy_s:
+            bound_to = self._asked.node
+        current = self.heard_s >= awake_s or now.boot_s - awake_s >= self._config.gather_s
+        return Standing(cell.promised, cell.charter, self.contents, self.line, cell.marks, bound_to, current)
+
+    # Promising.
+
+    def leased_to(self, now: Instant) -> NodeId | None:
+        """The other computer that may still answer people on the strength of this seat's echo."""
+        node, until_s = self._lease
+        return node if node and node != self._setting.me and rules.is_bound(until_s, now.boot_s) else None
+
+    def ask(self, ballot: PenBallot, now: Instant) -> None:
+        """Promise this ballot, if that may be."""
+        if (
+            ballot >= self.cell.promised
+            and ballot != self._laid
+            and self.leased_to(now) in (None, ballot.node)
+        ):
+            self._asked, self._asked_s = ballot, now.boot_s
+            self._promise(ballot, now)
+
+    def _promise(self, ballot: PenBallot, now: Instant) -> None:
+        if ballot != self.cell.promised:
+            self._beat = None
+            self.store(replace(self.cell, promised=ballot), now)
+            self.fence()
+
+    def laid(self, ballot: PenBallot) -> None:
+        """Its holder has laid this pen down."""
+        if ballot == self.cell.promised:
+            self._laid, self._lease, self._asked_s = ballot, (ballot.node, NEVER), NEVER
+
+    @property
+    def is_laid(self) -> bool:
+        """Whether the pen that it promised last is known to be held no more."""
+        return self._laid == self.cell.promised
+
+    # Following.
+
+    @property
+    def complaint(self) -> str:
+        """Why it asks the holder to be replaced, if it does."""
+        listed = self.cell.charter is not None and self._setting.me in self.cell.charter.keeping
+        return self._echoed.trouble if listed and self._beat and self._echoed else ""
+
+    def refuses(self, ballot: PenBallot) -> bool:
+        """Whether a beat of this ballot comes too late. Its sender is told."""
+        if not rules.is_fenced_off(ballot, self.cell.promised):
+            return False
+        charter = self.cell.charter
+        outdone = ballot == self._objected or (charter is not None and charter.ballot > ballot)
+        self._setting.outbox.send(ballot.node, PenRefusal(self.service, ballot, outdone))
+        return True
+
+    def hear(self, beat: PenBeat, now: Instant) -> None:
+        """A beat that is not refused. `follow` does the rest."""
+        ballot = beat.reign.ballot
+        self._promise(ballot, now)
+        if self._beat is None or (beat.sent_ms, beat.revision) >= (self._beat.sent_ms, self._beat.revision):
+            self._beat, self.heard_s = beat, now.boot_s
+        if ballot != self._laid:
+            self._lease = (ballot.node, now.boot_s + self._config.bound_s)
+
+    def follow(self, unwilling: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant) -> None:
+        """Do the next thing that the last beat asks for, and echo it. `unwilling` says why not so many bytes are kept here."""
+        beat, me = self._beat, self._setting.me
+        if beat is None or not self._accept(beat, now):
+            return
+        ballot, charter = beat.reign.ballot, self.cell.charter
+        trouble = self.trouble(now) or unwilling(beat.size_bytes)
+        if charter is not None and charter.ballot == ballot:
+            self.note(beat, now)
+            # A voter that wants to go serves until it is replaced.
+            votes = any(me in seating.voters for seating in charter.seatings)
+            wanted = me in charter.keeping and (votes or not trouble)
+            if self.follows and not wanted:
+                self.fence()
+            elif (
+                self.fenced
+                and not self.busy
+                and not self.trouble(now)
+                and self.give_way(self._line_of(ballot), now)
+            ):
+                self._open(ballot, wanted, me in charter.keeping, now)
+        echo = PenEcho(
+            self.service,
+            ballot.lot,
+            beat.sent_ms,
+            self.revision(ballot),
+            self.follows,
+            trouble,
+            leaving,
+            lacks_keys,
+        )
+        if echo != self._echoed and self.durable.promised == ballot:
+            self._echoed = echo
+            self._setting.outbox.send(ballot.node, echo, unbarriered=True)
+
+    def _accept(self, beat: PenBeat, now: Instant) -> bool:
+        """Take the beat's charter, if it is news. False while that cannot be judged, or if this seat's state should stay."""
+        ballot, charter, had, me = beat.reign.ballot, beat.charter, self.cell.charter, self._setting.me
+        if charter is None or (had is not None and had.ballot == ballot and had.revision >= charter.revision):
+            return True
+        if had is None or had.ballot != ballot:
+            if not self.fenced or self.busy:
+                return False
+            line = (*beat.ancestors, beat.reign)
+            # Who asked this seat for the pen has weighed its state already.
+            if not charter.consistent and self._asked != ballot and branches.outweighs(self.line, line):
+                self.laid(ballot)
+                self._objected = ballot
+                self._promise(PenBallot(ballot.epoch, min(ballot.term + 1, COUNT_MAX), me), now)
+                self.refuses(ballot)
+                return False
+            self.expect(line)
+        dismissed_ms = 0 if me in charter.keeping else self.cell.dismissed_ms
+        self.cell = replace(self.cell, charter=charter, dismissed_ms=dismissed_ms)
+        # Nobody gets a vote before it has a charter: a voter without one has lost its disk.
+        self.mark([Mark(me, kept=Position(ballot, 0))] if had is None else [])
+        self.note(beat, now)
+        self.store(self.cell, now)
+        return True
+
+    def _open(self, ballot: PenBallot, wanted: bool, listed: bool, now: Instant) -> None:
+        def done(why: str, now: Instant) -> None:
+            self.follows, self.fenced = not why, bool(why)
+            self.failed(why, now)
+
+        if wanted:
+            self.fenced = False
+            self.do(partial(FollowPen, ballot=ballot), done)
+        elif not listed and not self.cell.dismissed_ms and self.contents.position != NOWHERE:
+            self.store(replace(self.cell, dismissed_ms=now.wall_ms), now)
+
+    def give_way(self, truth: Line, now: Instant) -> bool:
+        """Whether the fenced seat's state may be overwritten by that one. If not, it is being put aside."""
+        at = self.contents.position
+        loss = None if truth and truth[-1].ballot == at.ballot else branches.loss(self.line, truth)
+        if loss is None or at == self._aside or any(one.position == at for one in self.contents.branches):
+            return True
+
+        def done(why: str, now: Instant) -> None:
+            self.failed(why, now)
+            if why:
+                return
+            self._aside = at
+            service, me = self._setting.catalogue.service(self.service), self._setting.me
+            if loss.matters and service is not None:
+                text = (
+                    f"{service.name}: what {self._setting.name(me)} had is kept as a branch, since {loss.why}. "
+                    f"`colla data {service.name}` shows it"
+                )
+                self._setting.outbox.notify("branched", text, service=self.service, node=me)
+
+        until_ms = 0 if loss.matters else now.later(self._config.aside_s).wall_ms
+        self.do(partial(PutAside, why=loss.why, answers=loss.answers, until_ms=until_ms), done)
+        return False

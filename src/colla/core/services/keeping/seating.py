@@ -1,0 +1,144 @@
+"""Which computers should have a service's seats, and which of them a vote. Pure; the pen's holder carries it out.
+
+Seats go to steady computers first, then to those that can run the program, that have a seat already, that are other members' and
+at other sites. A computer gets a copy first, and a vote when it has caught up. Who is gone loses its vote and keeps its copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from colla.core.contract.setting import Setting
+from colla.core.services.decision import SITE_LABEL, Candidate, unfit_reason
+from colla.core.services.keeping.messages import COPIES_MAX, Charter, Seating
+from colla.model.contribution import AgentKind, refuses
+from colla.model.ids import MemberId, NodeId, digest
+from colla.model.keeping import Writes
+from colla.model.service import Service
+
+CONSISTENT_FROM = 3
+"""With so many voters any one may die, and `consistent` writes go on."""
+
+
+class Prospect(msgspec.Struct, frozen=True):
+    """A computer that is here, or was a moment ago. `willing` to keep the data; `able` to run the program; `staying`: not
+    about to go; `known`: it has a charter of this holder; `warm`: and the data. `lot` decides among equals.
+    """
+
+    node: NodeId
+    member: MemberId
+    site: str = ""
+    steady: bool = True
+    willing: bool = True
+    able: bool = True
+    staying: bool = True
+    known: bool = False
+    warm: bool = False
+    lot: bytes = b""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """The next charter. `invited` shall be the witness once it is known; `complete`: nobody is waited for."""
+
+    seating: Seating
+    copies: tuple[NodeId, ...]
+    invited: NodeId | None
+    complete: bool
+
+
+def prospect(setting: Setting, service: Service, node: NodeId) -> Prospect | None:
+    """The computer by what it announced last; None if it may have no part in the service."""
+    entry, member = setting.presence.entry(node), setting.membership.owner_of(node)
+    role = setting.membership.role_of(node)
+    if entry is None or member is None or role is None:
+        return None
+    if not role.lets_carry(AgentKind.REPOSITORY) or not service.entrusted_to(node, member):
+        return None
+    said, owner = entry.announcement, setting.membership.member(service.owner)
+    gives, owner_name = said.contribution, owner.name if owner is not None else ""
+    candidate = Candidate(node, member, gives, said.environments, None, True, 0.0)
+    runs = gives.carries(AgentKind.EXECUTOR)
+    able = runs and not unfit_reason(candidate, service.specification, owner_name)
+    staying = not (gives.paused or gives.draining or said.disk_full)
+    stores = (runs or gives.carries(AgentKind.REPOSITORY)) and gives.disk_bytes > 0
+    willing = staying and stores and refuses(gives, member, service.specification, owner_name, None) is None
+    site, lot = gives.label(SITE_LABEL), digest(service.id + node)
+    return Prospect(node, member, site, said.steady, willing, able, staying, lot=lot)
+
+
+def prospects(setting: Setting, service: Service) -> list[Prospect]:
+    """All who are here and may have a part in it."""
+    return [one for node in setting.presence.present() if (one := prospect(setting, service, node))]
+
+
+def first_seat(here: Sequence[Prospect], me: NodeId) -> NodeId:
+    """Where the data of a new service begin. If nobody can keep them yet, somebody holds the empty seat until one can."""
+    best = max(
+        here, key=lambda one: (one.willing, one.able, one.steady, one.node == me, one.lot), default=None
+    )
+    return best.node if best is not None else me
+
+
+def fitting_writes(here: Sequence[Prospect], seats: int) -> Writes:
+    """What a service gets whose owner says nothing."""
+    voters = min(seats, sum(one.willing and one.steady for one in here))
+    return "consistent" if voters >= CONSISTENT_FROM else "available"
+
+
+def may_vote(one: Prospect, willing: Sequence[Prospect]) -> bool:
+    """Laptops hold copies without a vote, unless there is nothing but laptops."""
+    return one.steady or not any(other.steady for other in willing)
+
+
+def plan(charter: Charter, here: Sequence[Prospect], seats: int, writes: Writes, awaited: int) -> Plan:
+    """The next step from a charter in which nothing is changing. `awaited`: places that are kept for seats that are away."""
+    holder, now = charter.ballot.node, charter.seating
+    willing = [one for one in here if one.willing]
+    chosen = _choose(charter, willing, seats, awaited)
+    # Who is to be replaced votes on until its successor has caught up.
+    ready = [
+        one
+        for one in dict.fromkeys((*chosen, *willing))
+        if one.node in now.voters or (one.warm and one in chosen)
+    ]
+    voters = [one.node for one in ready if may_vote(one, ready)][:seats]
+    voters = voters or [one.node for one in here if one.node in now.voters] or [holder]
+    order = (holder, *now.voters, *voters)
+    voters.sort(key=order.index)
+    coming = [one for one in chosen if not one.warm]
+    witness = _witness(now, here, voters) if writes == "consistent" and len(voters) == 2 else None
+    seating = Seating(tuple(voters), writes, witness.node if witness and witness.known else None)
+    spare = [one.node for one in here] if len(chosen) >= seats and not coming else []
+    kept = (holder, *(one.node for one in chosen), *(node for node in charter.keeping if node not in spare))
+    copies = [node for node in dict.fromkeys(kept) if node not in voters][:COPIES_MAX]
+    invited = witness.node if witness and not witness.known else None
+    return Plan(seating, tuple(copies), invited, not coming and invited is None)
+
+
+def _choose(charter: Charter, willing: Sequence[Prospect], seats: int, awaited: int) -> list[Prospect]:
+    keeping, chosen = charter.keeping, list[Prospect]()
+
+    def rank(one: Prospect) -> tuple[tuple[int, ...], bytes]:
+        seated = (
+            one.node != charter.ballot.node,
+            one.node not in charter.seating.voters,
+            one.node not in keeping,
+        )
+        same_member = sum(other.member == one.member for other in chosen)
+        same_site = sum(bool(one.site) and other.site == one.site for other in chosen)
+        return (not one.steady, not one.able, *seated, not one.warm, same_member, same_site), one.lot
+
+    left = list(willing)
+    if awaited and sum(one.node in keeping for one in willing) + awaited >= seats:
+        left = [one for one in willing if one.node in keeping]
+    while left and len(chosen) < seats:
+        chosen.append(min(left, key=rank))
+        left.remove(chosen[-1])
+    return chosen
+
+
+def _witness(now: Seating, here: Sequence[Prospect], voters: Sequence[NodeId]) -> Prospect | None:
+    could = [one for one in here if one.steady and one.staying and one.node not in voters]
+    return min(could, key=lambda one: (one.node != now.witness, not one.known, one.lot), default=None)
