@@ -1,6 +1,7 @@
 """What people say that a service keeps, in `[keeps]` and on the command line, made into `Keeps`.
 
-A folder is named as the program sees it: `/data`; or, relative to the deployed folder, `instance`, or `.` for all of it.
+A folder is named as the program sees it: `/data`; or, relative to the deployed folder, `instance`, or `.` for all of it;
+or in its home, `~/.config`.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from colla.model.service import Keeps
 
 APP = "/app"
 """Where a program from a folder finds its own files."""
+HOME = "/home"
+"""What `~` is called."""
 KERNELS = ("proc", "sys", "dev")
-SANDBOXES = ("usr", "bin", "sbin", "lib", "lib64", "etc", "run", "scratch")
+SANDBOXES = ("usr", "bin", "sbin", "lib", "lib64", "etc", "run", "tmp", "scratch")
 """Folders at the top that are the kernel's, and those that a program from a folder is only shown."""
 WRITES = ("consistent", "available")
 USUAL = Keeps()
@@ -92,6 +95,8 @@ def _as_seen(folder: str, environment: str) -> str:
         inside = "" if in_image else ", or one inside the deployed folder, as `instance`"
         hint = f"Name it as the program sees it, as `/data`{inside}."
         raise CollaError("bad_keeps", f"{folder!r} is no folder that can be kept.", hint)
+    if folder.partition("/")[0] == "~":
+        folder = HOME + folder[1:]
     seen = posixpath.normpath(posixpath.join(APP, folder))
     if seen.split("/")[1] in ("", *KERNELS, *(() if in_image else SANDBOXES)):
         hint = "Let the program write elsewhere, as to /data, and keep that."

@@ -27,8 +27,8 @@ def test_the_caller_adds_folders_and_has_the_last_word(tmp_path: Path) -> None:
 
 
 def test_what_is_not_said_is_left_to_the_group(tmp_path: Path) -> None:
-    plan = planned(tmp_path, "", Said(keep=(".",)))
-    assert plan.specification.keeps == Keeps(("/app",))
+    plan = planned(tmp_path, "", Said(keep=(".", "~/.node-red")))
+    assert plan.specification.keeps == Keeps(("/app", "/home/.node-red"))
     assert plan.keeps_unsaid == ("writes", "seats", "bytes_max")
 
 
