@@ -15,9 +15,11 @@ import pytest
 from patience import eventually
 
 from colla.environments.conformance.subject import replica_spec
-from colla.environments.protocol import ReplicaSpec
+from colla.environments.household.plan import read_report
+from colla.environments.process import read_notes
+from colla.environments.protocol import ExecRequest, ReplicaSpec
 from colla.environments.runtime import Place, Record, RuntimeFolder
-from colla.model.service import Limits
+from colla.model.service import Limits, Program
 
 
 @contextmanager
@@ -34,11 +36,21 @@ def own_podman(folder: Path) -> Iterator[None]:
             end_service(RuntimeFolder(folder / "runtime"))
 
 
+def shell(script: str) -> tuple[str, ...]:
+    return ("/bin/sh", "-c", script)
+
+
+async def run_in(replica: Any, program: str, script: str) -> str:
+    """What the script says in that container."""
+    return "".join(
+        [line.text async for line in replica.exec(ExecRequest(command=shell(script), program=program))]
+    )
+
+
 class Bench:
     """A driver with its folder, and what was launched."""
 
     def __init__(self, folder: Path) -> None:
-        # Its import needs the docker package, an extra of ours.
         from colla.environments.container import ContainerDriver
 
         self.folder = folder
@@ -54,6 +66,22 @@ class Bench:
         artifact = oci.write_folder(self.folder / secrets.token_hex(4), image)
         more.setdefault("limits", Limits(memory_bytes=64 << 20, cpus=1.0, processes=32))
         return replica_spec(artifact, name="garden", replica=secrets.token_hex(16), **more)
+
+    def household(self, files: dict[str, bytes], *programs: Program, **more: Any) -> ReplicaSpec:
+        """To run these, all of the image that is among the files."""
+        return self.spec_of(
+            files, programs=programs, **{"limits": Limits(0, 0, 0), "stop_grace_s": 60.0} | more
+        )
+
+    async def ready(self, spec: ReplicaSpec) -> tuple[Any, Place]:
+        """Launched, and all of it up."""
+        replica, place = await self.launch(spec)
+        while not (report := read_report(place.path)).ready:
+            assert not read_notes(place.status).ended, (
+                f"{report} {[line.text for line in self.driver.logs(place, 0)]}"
+            )
+            await asyncio.sleep(0.05)
+        return replica, place
 
     async def launch(self, spec: ReplicaSpec) -> tuple[Any, Place]:
         self.driver.check(spec, allow_unsandboxed=False)

@@ -1,35 +1,51 @@
-"""The container environment: images that arrive as objects, run by the computer's Docker or Podman.
+"""The container environment: images that arrive as objects, run by the computer's Podman, or one at a time by Docker.
 
-A container has a read-only root, no capabilities, no network but its endpoint, and a small /tmp. The replica is a process of the
-process environment that runs `container_runner`, so that listener, log and recovery are the same as for any program; the container
-itself is found by its name whatever happened to that process.
+A replica is a household (`household/`): containers with a writable root and the usual capabilities, inside a user namespace, in a
+network that leads nowhere. It is a process of the process environment that runs `household/runner.py`, so that listener, log and
+recovery are the same as for any program; the containers themselves are found by their label whatever happened to that process.
 """
 
 from __future__ import annotations
 
 import asyncio
 import codecs
-import signal as signals
+import os
+import shutil
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import psutil
 
 import colla
-from colla.environments.container_engine import DOOR, KILLED, Engine, end_service, find_engine, run_command
-from colla.environments.container_image import read_image
-from colla.environments.container_runner import (
-    CONFIG_VARIABLE,
-    CONNECTED,
-    DOOR_SOCKET,
-    OUT_OF_MEMORY,
-    WAYS_PORT,
-    RunnerConfig,
+from colla.environments.bridge.escort import LAST_BATCH_S_MAX
+from colla.environments.container_engine import (
+    Engine,
+    check_by_command,
+    container_name,
+    end_service,
+    find_engine,
+    run_command,
 )
+from colla.environments.container_image import MANIFEST, Image, read_image
+from colla.environments.household.files import WRITTEN_BYTES_MAX
+from colla.environments.household.network import PREFIX, names_of
+from colla.environments.household.plan import (
+    CONFIG_VARIABLE,
+    DOOR,
+    DOOR_SOCKET,
+    WAYS_PORT,
+    Plan,
+    first_program,
+    in_memory,
+    programs_of,
+    read_report,
+)
+from colla.environments.household.processes import members, set_frozen
 from colla.environments.process import HERE, PROXY, ProcessDriver, ProcessReplica, check_words, runner_spec
 from colla.environments.protocol import (
     PROTOCOL_VERSION,
@@ -41,7 +57,6 @@ from colla.environments.protocol import (
     ExecOutput,
     ExecRequest,
     Exit,
-    GroupAccess,
     LogLine,
     PrepareProgress,
     ReplicaSignal,
@@ -49,12 +64,20 @@ from colla.environments.protocol import (
     ReplicaStats,
     StopSignal,
 )
-from colla.environments.runtime import Place, RuntimeFolder, check_artifact, complain, count_artifact, fault
+from colla.environments.runtime import (
+    Place,
+    RuntimeFolder,
+    check_artifact,
+    complain,
+    count_artifact,
+    fault,
+    kill,
+    private_folder,
+    remove_tree,
+)
 from colla.environments.sandbox import bombs
-from colla.model.service import OUTGOING_USE, Limits
+from colla.model.service import OUTGOING_USE, PROGRAMS_MAX, LimitName, Limits
 
-OPEN_FOR_S: Final = 0.1
-"""A connection that is not refused for so long is one that somebody accepted."""
 RETRY_S: Final = 0.05
 COMMANDS_MAX: Final = 4
 """At the same time in one container, besides the one that checks its health."""
@@ -68,17 +91,28 @@ SECRETS_KEPT: Final = (
     " and in its database perhaps for longer"
 )
 """Its API has no other way to give a program of any image variables."""
-SIGNALS_END: Final = 128 + 65
-"""Exit codes below it and above 128 stand for signals."""
+CLEARING_S: Final = 30.0
+"""What a runner gets to end in, once its containers are killed."""
+RUNNER_LIMITS: Final = Limits(0, 1 << 30, 0)
+"""Of the runner and the follower, which reads what strangers wrote."""
 
 
 class ContainerReplica:
-    """One container, and the process that speaks for it."""
+    """The containers of one replica, and the process that speaks for them."""
 
-    def __init__(self, inner: ProcessReplica, spec: ReplicaSpec, place: Place, engine: Engine) -> None:
+    def __init__(
+        self,
+        inner: ProcessReplica,
+        spec: ReplicaSpec,
+        place: Place,
+        engine: Engine,
+        limits: tuple[LimitName, ...],
+    ) -> None:
         self.handle = inner.handle
         bounds = spec.specification.limits.bounds
-        self.limits_enforced = tuple(name for name in engine.limits if name in bounds)
+        if len(spec.specification.programs) > 1:
+            bounds.pop("cpus", None)  # It holds for each of them, not for their sum.
+        self.limits_enforced = tuple(name for name in limits if name in bounds)
         self._inner = inner
         self._spec = spec
         self._place = place
@@ -87,49 +121,27 @@ class ContainerReplica:
         """How many run now because somebody asked for them."""
         self._checked_s = -CHECK_PAUSE_S
 
-    async def until_listening(self) -> None:
-        """The proxy closes a connection at once while nobody listens inside."""
-        connected = self._place.path / CONNECTED
-        while not (connected.exists() and await self._accepts()):  # noqa: ASYNC110 - nobody tells when a program in a container listens
+    async def until_laid(self) -> None:
+        while not read_report(self._place.path).laid:  # noqa: ASYNC110 - another process writes it
             await asyncio.sleep(RETRY_S)
 
-    async def _accepts(self) -> bool:
-        try:
-            reader, writer = await asyncio.open_unix_connection(str(self._place.endpoint))
-        except OSError:
-            return False
-        try:
-            async with asyncio.timeout(OPEN_FOR_S + RETRY_S):
-                began_s = time.monotonic()
-                data = await reader.read(1)
-                return bool(data) or time.monotonic() - began_s > OPEN_FOR_S
-        except TimeoutError:
-            return True
-        except OSError:
-            return False
-        finally:
-            writer.close()
+    async def until_listening(self) -> None:
+        """And until all of its containers are healthy, or have done what they are for."""
+        while not read_report(self._place.path).ready:  # noqa: ASYNC110 - another process writes it
+            await asyncio.sleep(RETRY_S)
 
     async def until_exit(self) -> Exit:
         exit = await self._inner.until_exit()
         await self._remove()
-        if (self._place.path / OUT_OF_MEMORY).exists():
-            message = "It needed more memory than it may have."
-            return msgspec.structs.replace(exit, reason="out_of_memory", message=message)
-        if exit.reason == "exited" and exit.code is not None and 128 < exit.code < SIGNALS_END:
-            number = exit.code - 128
-            # Not every engine says that memory ran out.
-            hint = ", as when memory runs out" if number == signals.SIGKILL else ""
-            message = f"It was ended by signal {number}{hint}."
-            return msgspec.structs.replace(exit, reason="killed", code=None, signal=number, message=message)
-        return exit
+        told = read_report(self._place.path).exit
+        return exit if told is None or exit.reason == "stopped" else told
 
     async def _remove(self) -> None:
         """An engine that is away for a while, as for an update, removes it when it is back; meanwhile it has not ended."""
         until_s = time.monotonic() + REMOVE_FOR_S
         while True:
             try:
-                await asyncio.to_thread(self._engine.remove, self._spec.replica)
+                await asyncio.to_thread(_clear, self._engine, self._place)
                 return
             except EnvironmentFault as error:
                 if time.monotonic() > until_s:
@@ -141,16 +153,25 @@ class ContainerReplica:
         await self._inner.signal(signal)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        await self._inner.stop(signal, grace_s)
+        """The grace is the containers': their runner stays until the last of what they wrote is sent."""
+        more_s = CLEARING_S + (LAST_BATCH_S_MAX if self._spec.kept else 0.0)
+        stopping = asyncio.create_task(self._inner.stop(signal, grace_s + more_s))
+        await asyncio.wait([stopping], timeout=grace_s)
+        while not stopping.done():
+            for first in read_report(self._place.path).firsts.values():
+                kill(first)
+            await asyncio.wait([stopping], timeout=REMOVE_AGAIN_S)
+        await stopping
         await self._remove()
 
     async def exec(self, request: ExecRequest) -> AsyncIterator[ExecOutput]:
         """Inside the container, by the engine."""
         if self._commands >= COMMANDS_MAX:
             raise fault("exec_failed", f"{COMMANDS_MAX} commands run in it already.", retryable=True)
+        container = self._container(request.program)
         self._commands += 1
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        running = run_command(self._engine, self._spec.replica, request.command, request.timeout_s)
+        running = run_command(self._engine, container, request.command, request.timeout_s)
         try:
             async with aclosing(running):
                 async for piece in running:
@@ -161,43 +182,53 @@ class ContainerReplica:
         finally:
             self._commands -= 1
 
+    def _container(self, program: str = "") -> str:
+        names = [one.name for one in self._spec.specification.programs] or [first_program(self._spec)]
+        if program and program not in names:
+            raise fault("exec_failed", f"It has no container {program}, but {', '.join(names)}.")
+        return container_name(self._spec.replica, program or first_program(self._spec))
+
     async def check_problem(self) -> str:
-        """The command runs inside the container, now."""
+        """What the runner found of a household; the service's own command runs inside the container, now."""
         check = self._spec.specification.health
+        if not check.command:
+            return read_report(self._place.path).problem
         await asyncio.sleep(self._checked_s + CHECK_PAUSE_S - time.monotonic())
-        began_s = time.monotonic()
-        code: int | None = None
-        running = run_command(self._engine, self._spec.replica, check.command, check.timeout_s)
         try:
-            async with aclosing(running):
-                async for piece in running:
-                    code = piece if isinstance(piece, int) else None
+            return (await check_by_command(self._engine, self._container(), check))[0]
         except EnvironmentFault as error:
             return f"the command that checks it could not be run: {error.message}"
         finally:
             self._checked_s = time.monotonic()
-        if code == KILLED and self._checked_s - began_s >= check.timeout_s:
-            return f"the command that checks it took longer than {check.timeout_s:g} s"
-        return "" if code == 0 else f"the command that checks it ended with {code}"
 
     def why_not_listening(self) -> str:
-        return f"nothing in the container listens on port {port_of(self._spec)}"
+        return read_report(self._place.path).problem
 
     def stats(self) -> ReplicaStats:
-        seconds, memory_bytes, processes = self._engine.usage(self._spec.replica)
+        pids = members(first.pid for first in read_report(self._place.path).firsts.values() if first.lives())
+        seconds, memory_bytes = 0.0, 0
+        for pid in pids:
+            with suppress(psutil.Error):  # It has ended.
+                process = psutil.Process(pid)
+                seconds += sum(process.cpu_times()[:4])
+                memory_bytes += process.memory_full_info().pss
         return ReplicaStats(
-            replica=self._spec.replica, cpu_seconds=seconds, memory_bytes=memory_bytes, processes=processes
+            replica=self._spec.replica, cpu_seconds=seconds, memory_bytes=memory_bytes, processes=len(pids)
         )
 
 
-def port_of(spec: ReplicaSpec) -> int:
-    """Where the program in the container listens: what `PORT` says, else what its image exposes."""
-    said = spec.specification.env.get("PORT", "")
-    if not said:
-        return read_image(Path(spec.artifact)).port
-    if not (said.isdigit() and 0 < int(said) < 65536):
-        raise fault("port_malformed", f"PORT={said!r} is no port.", "Give a number from 1 to 65535.")
-    return int(said)
+def _clear(engine: Engine, place: Place) -> None:
+    """Remove what the runner has left. Raises `EnvironmentFault`."""
+    report = read_report(place.path)
+    shutil.rmtree(in_memory(place.path.name), ignore_errors=True)  # Whoever came first has done so.
+    if report.cleared:
+        return
+    for first in report.firsts.values():
+        kill(first)
+    for freezer in report.freezers:
+        set_frozen(Path(freezer), False)
+    for container in engine.containers(place.path.name):
+        engine.remove(container)
 
 
 def ways_of(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
@@ -209,7 +240,9 @@ def ways_of(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
         for name in spec.specification.services_used
     ]
     if spec.specification.outgoing:
-        ways.append((OUTGOING_USE, dict(PROXY)))
+        near = [name for program in spec.specification.programs for name in names_of(program)]
+        direct = ",".join([PROXY["NO_PROXY"], *near, f"{PREFIX}.0.0/16"])
+        ways.append((OUTGOING_USE, PROXY | {"NO_PROXY": direct, "no_proxy": direct}))
     return [(f"{spec.group.token} {name}\n", variables) for name, variables in ways]
 
 
@@ -223,6 +256,7 @@ class ContainerDriver:
         self._processes = ProcessDriver(instance, folder, "none")
         self._folder = folder
         self._engine = find_engine(folder)
+        self._abilities = self._engine.abilities()
         self._loading = asyncio.Lock()
         self.info = EnvironmentInfo(
             protocol_versions=(PROTOCOL_VERSION,),
@@ -243,75 +277,79 @@ class ContainerDriver:
             },
             isolation="container",
             network_modes=("isolated",),
-            limits_enforced=self._engine.limits,
-            capabilities=("prepare", "recover", "logs", "stats", "signal", "secrets")
-            + (("check_command", "exec") if self._engine.runs_commands else ()),
-            # All that a container can write to is memory: where that is bounded, the disk needs no bound of its own.
-            not_contained=bombs(self._engine.limits),
+            limits_enforced=self._abilities.limits,
+            capabilities=("prepare", "recover", "logs", "stats", "signal", "secrets", "check_command", "exec")
+            + (("follow",) if self._abilities.is_podman else ()),
+            not_contained=bombs(self._abilities.limits),
             secrets_kept=SECRETS_KEPT,
         )
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
-        read_image(check_artifact(spec.artifact))
-        port_of(spec)
-        check_words(spec.specification.command, spec.variables)
+        if spec.specification.programs and not self._abilities.is_podman:
+            text = "Docker cannot give the containers of a Compose file a user namespace of their own."
+            raise fault("not_supported", text, "Install Podman beside it.")
+        for program, _ in programs_of(spec):
+            check_words((*(program.entrypoint or ()), *program.command), program.env)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Give the image to the engine."""
-        await self._load(check_artifact(artifact))
+        """Give the images to the engine: the folder is one, or has some near its top."""
+        root = check_artifact(artifact)
+        found = (path.parent for depth in range(3) for path in root.glob("*/" * depth + MANIFEST))
+        folders = [folder for folder in found if (folder / "blobs").is_dir() and folder.resolve() == folder]
+        for folder in folders[:PROGRAMS_MAX] or [root]:
+            await self._load(read_image(folder))
         async for progress in count_artifact(artifact):
             yield progress
 
-    async def _load(self, folder: Path) -> None:
+    async def _load(self, image: Image) -> None:
         # One at a time: two of the same image would fill the disk twice.
         async with self._loading:
-            await asyncio.to_thread(self._engine.load, read_image(folder), self._folder.path)
+            await asyncio.to_thread(self._engine.load, image, self._folder.path)
 
     async def launch(self, spec: ReplicaSpec, place: Place) -> ContainerReplica:
-        folder = check_artifact(spec.artifact)
-        await self._load(folder)
-        port = port_of(spec)
-        for note in (OUT_OF_MEMORY, CONNECTED):
-            (place.path / note).unlink(missing_ok=True)
-        group, told = spec.group or GroupAccess(socket="", token=""), {}
+        for image in {image.id: image for _, image in programs_of(spec)}.values():
+            await self._load(image)
+        told = {}
         if spec.group is not None:
-            told = {SOCKET_VARIABLE: f"{DOOR}/{DOOR_SOCKET}", TOKEN_VARIABLE: group.token}
+            told = {SOCKET_VARIABLE: f"{DOOR}/{DOOR_SOCKET}", TOKEN_VARIABLE: spec.group.token}
         ways = ways_of(spec)
         for number, (_, variables) in enumerate(ways, WAYS_PORT):
             told |= {name: text.format(number) for name, text in variables.items()}
-        config = RunnerConfig(
+        plan = Plan(
+            spec=spec,
             engine=self._engine.url,
-            image=str(folder),
-            replica=spec.replica,
-            command=spec.specification.command,
-            env={
-                "PORT": str(port),
-                "HOST": "127.0.0.1",
-                "COLLA_SERVICE": spec.specification.name,
-                "COLLA_REPLICA": spec.replica,
-            }
-            | spec.variables
-            | told,
-            limits=spec.specification.limits,
-            port=port,
-            notes=str(place.path),
-            group=group.socket,
-            ways=group.ways,
+            abilities=self._abilities,
+            engine_variables=dict(os.environ),
+            place=str(place.path),
+            endpoint=str(place.endpoint),
+            told=told,
+            written_bytes_max=WRITTEN_BYTES_MAX,
             way_lines=tuple(line for line, _ in ways),
-            init=self._engine.has_init,
         )
-        env = {CONFIG_VARIABLE: config.encode()}
-        inner = runner_spec(spec, "colla.environments.container_runner", env, Limits(0, 0, 0))
-        return ContainerReplica(await self._processes.launch(inner, place), spec, place, self._engine)
+        # In a file, since it may be longer than a variable can be; in memory, since it has secrets.
+        path = private_folder(in_memory(spec.replica)) / "plan.json"
+        try:
+            path.write_bytes(msgspec.json.encode(plan))
+            limits = RUNNER_LIMITS if spec.kept else Limits(0, 0, 0)
+            inner = runner_spec(
+                spec, "colla.environments.household.runner", {CONFIG_VARIABLE: str(path)}, limits
+            )
+            return self._replica(await self._processes.launch(inner, place), spec, place)
+        except BaseException:
+            remove_tree(path.parent)
+            raise
+
+    def _replica(self, inner: ProcessReplica, spec: ReplicaSpec, place: Place) -> ContainerReplica:
+        return ContainerReplica(inner, spec, place, self._engine, self._abilities.limits)
 
     async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> ContainerReplica | None:
-        found = await self._processes.adopt(spec, place, handle)
-        return None if found is None else ContainerReplica(found, spec, place, self._engine)
+        found = await self._processes.adopt(msgspec.structs.replace(spec, kept=""), place, handle)
+        return None if found is None else self._replica(found, spec, place)
 
     async def abandon(self, place: Place) -> None:
         await self._processes.abandon(place)
         try:
-            await asyncio.to_thread(self._engine.remove, place.path.name)
+            await asyncio.to_thread(_clear, self._engine, place)
         except EnvironmentFault as error:
             complain(f"cannot remove the container of {place.path.name}: {error.message}")
 

@@ -1,4 +1,4 @@
-"""The container engine of this computer, Docker or Podman, behind one small interface (the Docker Engine API).
+"""The container engine of this computer, Podman or Docker, behind one small interface (the Docker Engine API, and Podman's own).
 
 Where only Podman's program is installed, it is asked to serve its API for us, in a process that outlives this program as
 containers do. Nothing is pulled: images come as objects of the group.
@@ -7,52 +7,44 @@ Commands inside a running container (what checks its health, and `colla exec`) a
 of the container: its files, variables, user, limits and network, none of this computer's. Invariant: nothing of a command is ever run
 beside the container; where the engine refuses, the command fails. The API has no call that ends a command, so that its session is killed
 from outside, once it is known to be one of the container's processes. The output comes over a connection of our own to the engine (POST
-/exec/{id}/start: frames of a byte that names the stream, three zero bytes, and a length), since the library may lose what arrives together
-with the answer's head.
+/exec/{id}/start: frames of a byte that names the stream, three zero bytes, and a length).
 """
 
 from __future__ import annotations
 
 import asyncio
+import http.client
 import os
 import platform
 import re
-import resource
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import ExitStack, aclosing, closing, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
+from urllib.parse import quote
 
 import msgspec
-from docker import DockerClient
-from docker.errors import APIError, DockerException, ImageNotFound, NotFound
-from docker.types import LogConfig, Mount, Ulimit
 
 from colla.environments.container_image import Image
+from colla.environments.control_groups import CONTROLLERS
 from colla.environments.protocol import EnvironmentFault
 from colla.environments.runtime import Identity, RuntimeFolder, fault, kill_tree, write_whole
-from colla.model.service import LimitName, Limits
+from colla.model.service import HealthCheck, LimitName
 
-ENGINE_ERRORS: Final = (DockerException, OSError)
-"""What the engine's client raises: an error of its own where the engine refuses, an `OSError` where it is gone."""
+LIBPOD: Final = "/v4.0.0/libpod"
+"""Where Podman has what Docker's API lacks."""
 LABEL: Final = "org.colla.replica"
-API_TIMEOUT_S: Final = 120
-SERVICE_START_S: Final = 10.0
+API_TIMEOUT_S: Final = 600
+SERVICE_START_S: Final = 30.0
 SOCKET_NAME: Final = "podman.sock"
 SERVICE_NAME: Final = "podman.json"
 """In the runtime folder: which process serves the API for us."""
-TEMPORARY_BYTES_MAX: Final = 64 << 20
-"""What a container may write to /tmp; it counts as its memory."""
-OPEN_FILES: Final = 4096
-PROCESSES_DEFAULT: Final = 16384
-"""Of all containers of one user together; its limit bounds each."""
-DOOR: Final = "/run/colla-group"
-"""Where a container finds the folder with the group's socket, as programs in a sandbox do."""
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm"}
 PODMAN_INIT: Final = "catatonit"
 PODMAN_FOLDERS: Final = tuple(
@@ -72,152 +64,153 @@ _LIMITS: Final[dict[LimitName, str]] = {
 }
 
 
-def container_name(replica: str) -> str:
-    """What the replica's container is called."""
-    return f"colla-{replica}"
+def container_name(replica: str, program: str) -> str:
+    """What the engine calls one of the replica's containers."""
+    return f"colla-{replica}-{program}"
+
+
+class Abilities(msgspec.Struct, frozen=True):
+    """What an engine is and can."""
+
+    is_podman: bool
+    has_init: bool
+    limits: tuple[LimitName, ...]
+    """What the computer's control groups let it enforce."""
+    system_calls: str = ""
+    """The file with Podman's filter of system calls."""
 
 
 class Engine:
-    """One engine, found when this program started. Every call raises `EnvironmentFault` where it is gone, unless it says otherwise."""
+    """The engine at a Unix socket. Every call blocks, and raises `EnvironmentFault` where it is gone, unless it says otherwise."""
 
     def __init__(self, url: str) -> None:
-        """Raises `EnvironmentFault` when it does not answer."""
         self.url = url
-        self._client = connect(url)
+
+    def call(self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None) -> Any:
+        """The answer: JSON, or else text. The fault's code is `engine_lacks` for what it has not, `engine_refused`, or `engine_failed`."""
+        kind = "application/x-tar" if archive else "application/json"
+        content = archive or (None if body is None else msgspec.json.encode(body))
         try:
-            about: dict[str, Any] = self._client.info()
-            version = self._client.version()
-        except ENGINE_ERRORS as error:
-            raise engine_fault(error) from error
-        self.is_podman = "podman" in str(version.get("Components", "")).lower()
-        self.has_init = has_init(about, self.is_podman)
-        # What an engine says of limits is what the computer's control groups let it enforce.
-        self.limits = tuple(name for name, key in _LIMITS.items() if about.get(key))
+            with closing(http.client.HTTPConnection("engine", blocksize=1 << 20)) as connection:
+                connection.sock = socket.socket(socket.AF_UNIX)
+                connection.sock.settimeout(API_TIMEOUT_S)
+                connection.sock.connect(self.url.removeprefix(UNIX))
+                connection.request(method, path, content, {"Content-Type": kind})
+                answer = connection.getresponse()
+                data = answer.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise fault("engine_failed", f"The container engine failed: {error}.", retryable=True) from error
+        if answer.status >= 400:
+            code = "engine_lacks" if answer.status == 404 else "engine_refused"
+            raise fault(code, f"The container engine refused: {_refusal(data)}.")
+        try:
+            return msgspec.json.decode(data)
+        except msgspec.DecodeError:
+            return data.decode(errors="replace").strip()
+
+    def abilities(self) -> Abilities:
+        """Asked anew, which takes Podman a while."""
+        about = self.call("GET", "/info")
+        is_podman = "BuildahVersion" in about
+        limits = tuple(name for name, key in _LIMITS.items() if about.get(key))
+        filters = (f"{folder}/containers/seccomp.json" for folder in ("/etc", "/usr/share"))
+        system_calls = next((path for path in filters if is_podman and Path(path).exists()), "")
+        if is_podman and os.getuid() != 0:
+            # Without root it has those of version 2 that systemd hands to the user, whatever it says of the computer.
+            host = self.call("GET", f"{LIBPOD}/info")["host"]
+            given = (host["cgroupControllers"] or ()) if host["cgroupManager"] == "systemd" else ()
+            limits = tuple(name for name in _LIMITS if CONTROLLERS[name] in given)
+        return Abilities(is_podman, has_init(about, is_podman), limits, system_calls)
+
+    def find(self, path: str) -> Any:
+        """What it says of that; None where it has no such thing."""
+        try:
+            return self.call("GET", path)
+        except EnvironmentFault as error:
+            if error.code != "engine_lacks":
+                raise
+            return None
 
     def load(self, image: Image, scratch: Path) -> None:
-        """Give the image to the engine unless it has it. Raises `EnvironmentFault`."""
+        """Give the image to the engine unless it has it."""
         wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
         if image.architecture and image.architecture != wanted:
             text = f"The image is for {image.architecture}, and this computer is {wanted}."
             raise fault("image_other_architecture", text, "Build it for this architecture too.")
-        try:
-            self._client.images.get(image.id)
+        if self.find(f"/images/{image.id}/json"):
             return
-        except ImageNotFound:
-            pass
-        except ENGINE_ERRORS as error:
-            raise engine_fault(error) from error
         with tempfile.TemporaryFile(dir=scratch) as file:
             image.write_archive(file)
             file.seek(0)
             try:
-                self._client.images.load(file)
-                self._client.images.get(image.id)
-            except DockerException as error:
-                raise fault(
-                    "image_not_loaded", f"The container engine refused the image: {_text(error)}."
-                ) from error
-            except OSError as error:
-                raise engine_fault(error) from error
+                self.call("POST", "/images/load", archive=file)
+                self.call("GET", f"/images/{image.id}/json")
+            except EnvironmentFault as error:
+                if error.retryable:
+                    raise
+                raise fault("image_not_loaded", f"The image cannot be loaded. {error.message}") from error
 
-    def remove(self, replica: str) -> None:
-        """Kill and forget the replica's container, if there is one."""
+    def containers(self, replica: str) -> list[str]:
+        """The names of the replica's containers, running or not."""
+        wanted = quote(msgspec.json.encode({"label": [f"{LABEL}={replica}"]}))
+        return [
+            one["Names"][0].lstrip("/")
+            for one in self.call("GET", f"/containers/json?all=true&filters={wanted}")
+        ]
+
+    def remove(self, container: str) -> None:
+        """Kill and forget it. Who comes second finds that it is gone, or going."""
         try:
-            remove_container(self._client, replica)
-        except ENGINE_ERRORS as error:
-            raise engine_fault(error) from error
+            self.call("DELETE", f"/containers/{container}?force=true&v=true")
+        except EnvironmentFault as error:
+            if not re.search(
+                "no such container|already in progress|already been removed", error.message.lower()
+            ):
+                raise
 
-    def usage(self, replica: str) -> tuple[float | None, int | None, int | None]:
-        """Seconds of processor time, bytes of memory, processes; None for what cannot be told now."""
+    def create_command(self, container: str, command: tuple[str, ...]) -> str:
+        """What the engine calls a command in the container that can be started now."""
+        wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
         try:
-            said = self._client.containers.get(container_name(replica)).stats(stream=False)
-        except ENGINE_ERRORS:
-            return None, None, None
-        nanoseconds = said.get("cpu_stats", {}).get("cpu_usage", {}).get("total_usage")
-        seconds = None if nanoseconds is None else nanoseconds / 1e9
-        return seconds, said.get("memory_stats", {}).get("usage"), said.get("pids_stats", {}).get("current")
-
-    @property
-    def runs_commands(self) -> bool:
-        """Whether commands can be run in its containers: their output is read from its Unix socket."""
-        return self.url.startswith(UNIX)
-
-    def create_command(self, replica: str, command: tuple[str, ...]) -> str:
-        """What the engine calls a command in the replica's container that can be started now. Raises `EnvironmentFault`."""
-        try:
-            made = self._client.api.exec_create(container_name(replica), list(command), stdin=False)
-        except NotFound:
-            raise fault("exec_failed", "The container does not run.", retryable=True) from None
-        except ENGINE_ERRORS as error:
-            raise fault("exec_failed", f"The container takes no commands: {_text(error)}.") from error
-        return str(made["Id"])
+            return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
+        except EnvironmentFault as error:
+            raise fault(
+                "exec_failed", f"The container takes no commands. {error.message}", retryable=True
+            ) from error
 
     def find_command(self, number: str) -> Found:
-        """How it is with that command; one that the engine does not know has ended. Raises `EnvironmentFault`."""
-        try:
-            return found_of(self._client.api.exec_inspect(number))
-        except NotFound:
-            return Found(False, KILLED, 0)
-        except ENGINE_ERRORS as error:
-            raise engine_fault(error) from error
+        """How it is with that command; one that the engine does not know has ended."""
+        return found_of(self.find(f"/exec/{number}/json") or {"ExitCode": KILLED})
 
-    def first_process(self, replica: str) -> int:
-        """Of the replica's container, on this computer; 0 where it does not run."""
-        try:
-            return int(self._client.containers.get(container_name(replica)).attrs["State"]["Pid"])
-        except ENGINE_ERRORS:
-            return 0
+    def first_process(self, container: str) -> int:
+        """Of the container, on this computer; 0 where it does not run."""
+        about = self.find(f"/containers/{container}/json")
+        return int(about["State"]["Pid"]) if about else 0
 
 
-def remove_container(client: DockerClient, replica: str) -> None:
-    """Kill and forget the replica's container, if there is one. Raises `ENGINE_ERRORS`.
-
-    The runner and the environment may do so at the same time: who comes second finds that it is gone, or going.
-    """
-    try:
-        client.containers.get(container_name(replica)).remove(force=True, v=True)
-    except NotFound:
-        return
-    except APIError as error:
-        # Podman says so with status 500, Docker with 409.
-        if not any(text in _text(error).lower() for text in ("no such container", "already in progress")):
-            raise
-
-
-def connect(url: str) -> DockerClient:
-    """A client of the engine at `url`. Raises `EnvironmentFault`."""
-    try:
-        client = DockerClient(base_url=url, timeout=API_TIMEOUT_S)
-        client.ping()
-    except ENGINE_ERRORS as error:
-        raise engine_fault(error) from error
-    return client
-
-
-def engine_fault(error: Exception) -> Exception:
-    """The engine did not do what it was asked."""
-    return fault("engine_failed", f"The container engine failed: {_text(error)}.", retryable=True)
-
-
-def _text(error: Exception) -> str:
-    return " ".join(str(getattr(error, "explanation", "") or error).split())[:300].rstrip(".")
+def _refusal(data: bytes) -> str:
+    said = re.search(rb'"message":\s*("(?:[^"\\]|\\.)*")', data)
+    text = msgspec.json.decode(said[1]) if said else data.decode(errors="replace")
+    return " ".join(text.split())[-500:].rstrip(".") or "it does not say why"
 
 
 def find_engine(runtime: RuntimeFolder) -> Engine:
-    """The engine of whoever runs this program: `DOCKER_HOST`, a running Podman or Docker, or Podman's own program.
+    """The engine of whoever runs this program: `DOCKER_HOST`, a running Podman, Podman's own program, or Docker.
 
     Raises `EnvironmentFault` that says what to install.
     """
     tried: list[str] = []
     for url in _known_urls(runtime):
         try:
-            return Engine(url)
+            Engine(url).call("GET", "/_ping")
         except EnvironmentFault as error:
             tried.append(f"{url}: {error}")
+        else:
+            return Engine(url)
     if shutil.which("podman"):
         return Engine(_serve_podman(runtime))
     what = f" ({'; '.join(tried)})" if tried else ""
-    raise fault("no_engine", f"There is no container engine here{what}.", "Install Podman or Docker.")
+    raise fault("no_engine", f"There is no container engine here{what}.", "Install Podman.")
 
 
 def _known_urls(runtime: RuntimeFolder) -> list[str]:
@@ -225,7 +218,8 @@ def _known_urls(runtime: RuntimeFolder) -> list[str]:
         return [said]
     own = os.environ.get("XDG_RUNTIME_DIR", "")
     paths = [runtime.sockets / SOCKET_NAME, Path(own) / "podman" / SOCKET_NAME if own else None]
-    paths += [Path("/run/podman") / SOCKET_NAME if os.getuid() == 0 else None, Path("/var/run/docker.sock")]
+    paths += [Path("/run/podman") / SOCKET_NAME if os.getuid() == 0 else None]
+    paths += [None if shutil.which("podman") else Path("/var/run/docker.sock")]
     return [f"unix://{path}" for path in paths if path is not None and path.exists()]
 
 
@@ -249,7 +243,7 @@ def _serve_podman(runtime: RuntimeFolder) -> str:
     while time.monotonic() < deadline and process.poll() is None:
         if path.exists():
             with suppress(EnvironmentFault):  # It does not answer yet.
-                connect(url).close()
+                Engine(url).call("GET", "/_ping")
                 return url
         time.sleep(0.05)
     process.kill()
@@ -277,58 +271,6 @@ def has_init(about: dict[str, Any], is_podman: bool) -> bool:
     )
 
 
-def _within(wanted: int, limit: int) -> int:
-    """No more than this process could have itself."""
-    hard = resource.getrlimit(limit)[1]
-    return wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-
-
-def creation(
-    image: Image,
-    replica: str,
-    command: tuple[str, ...],
-    env: dict[str, str],
-    limits: Limits,
-    door: Path | None = None,
-    init: bool = False,
-) -> dict[str, Any]:
-    """What the engine is asked for: nothing may be done but compute, answer, write to a small /tmp, and knock at the group's `door`.
-
-    `init` puts a first process before the program, which passes signals on and reaps; only where the engine has one.
-    """
-    files = _within(OPEN_FILES, resource.RLIMIT_NOFILE)
-    processes = _within(PROCESSES_DEFAULT, resource.RLIMIT_NPROC)
-    return {
-        "image": image.id,
-        "name": container_name(replica),
-        "command": list(command) or None,
-        "environment": env,
-        "labels": {LABEL: replica},
-        "network_mode": "none",
-        "read_only": True,
-        "tmpfs": {"/tmp": f"size={TEMPORARY_BYTES_MAX},mode=1777"} | dict.fromkeys(image.volumes, "size=16m"),
-        "mounts": [] if door is None else [Mount(DOOR, str(door), type="bind", read_only=True)],
-        "cap_drop": ["ALL"],
-        "security_opt": ["no-new-privileges"],
-        # Programs in images like to listen on 80, as nobody in particular.
-        "sysctls": {"net.ipv4.ip_unprivileged_port_start": "0"},
-        "mem_limit": limits.memory_bytes,
-        "memswap_limit": limits.memory_bytes,
-        "nano_cpus": round(limits.bounds.get("cpus", 0) * 1e9) or None,
-        "pids_limit": limits.processes,
-        "ulimits": [
-            Ulimit(name="nofile", soft=files, hard=files),
-            # Said, since Podman's own default is more than an unprivileged computer allows.
-            Ulimit(name="nproc", soft=processes, hard=processes),
-        ],
-        "log_config": LogConfig(type="none"),
-        "stdin_open": False,
-        "tty": False,
-        "init": init,
-        "detach": True,
-    }
-
-
 # -- commands inside a container ------------------------------------------------------------------------------
 
 
@@ -337,6 +279,7 @@ TIMEOUT_S_MAX: Final = 3600.0
 PIECE_BYTES_MAX: Final = 16 << 10
 HEAD_BYTES_MAX: Final = 16 << 10
 REFUSAL_BYTES_MAX: Final = 4 << 10
+LAST_WORDS_BYTES_MAX: Final = 300
 FRAME_HEAD_BYTES: Final = 8
 CODE_WAIT_S: Final = 10.0
 """How long the engine may take to know the code of a command that has ended."""
@@ -360,14 +303,29 @@ class Found(NamedTuple):
 
 
 async def run_command(
-    engine: Engine, replica: str, command: tuple[str, ...], timeout_s: float
+    engine: Engine, container: str, command: tuple[str, ...], timeout_s: float
 ) -> AsyncGenerator[bytes | int, None]:
     """What it writes, stdout and stderr as they come, and last its code (below 0: a signal). Closing the iterator ends it.
 
     After `timeout_s` it is killed. Raises `EnvironmentFault` where it cannot be run.
     """
     until_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
-    number = await asyncio.to_thread(engine.create_command, replica, command)
+    while True:
+        try:
+            async with aclosing(_run_once(engine, container, command, until_s)) as running:
+                async for piece in running:
+                    yield piece
+            return
+        except EnvironmentFault as error:
+            # Nothing can be started in the moment in which a cut is taken.
+            if "paused" not in error.message or time.monotonic() > until_s:
+                raise
+
+
+async def _run_once(
+    engine: Engine, container: str, command: tuple[str, ...], until_s: float
+) -> AsyncGenerator[bytes | int, None]:
+    number = await asyncio.to_thread(engine.create_command, container, command)
     ended = False
     try:
         async with aclosing(_output(engine.url, number, until_s)) as output:
@@ -379,70 +337,92 @@ async def run_command(
             ended = True
             yield code
     except TimeoutError:
-        await _end(engine, replica, number)
+        await _end(engine, container, number)
         ended = True
         yield KILLED
     finally:
         if not ended:
-            await _end(engine, replica, number)
+            await _end(engine, container, number)
 
 
 async def _output(url: str, number: str, until_s: float) -> AsyncGenerator[bytes | int, None]:
     """Until its end, and a code where it could not even begin. Raises `TimeoutError` when the time (monotonic) is over, `EnvironmentFault`."""
     try:
         async with _timeout(until_s):
-            reader, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX), limit=HEAD_BYTES_MAX)
-    except OSError as error:
-        if isinstance(error, TimeoutError):
-            raise
-        raise _failed(f"the engine does not answer ({error})") from None
-    try:
-        async with _timeout(until_s):
-            refusal = await _begin(reader, writer, number)
-        if refusal:
-            if not _MISSING.search(refusal):
-                raise _failed(refusal)
-            yield refusal.encode()
-            yield NOT_FOUND
-            return
-        left = 0
-        while True:
-            async with _timeout(until_s):
-                if not left:
-                    head = await reader.readexactly(FRAME_HEAD_BYTES)
-                    left = int.from_bytes(head[4:], "big")
-                    continue
-                piece = await reader.read(min(left, PIECE_BYTES_MAX))
-            if not piece:
-                return
-            left -= len(piece)
-            yield piece
-    except asyncio.IncompleteReadError:
+            reader, writer = await open_stream(url, f"/exec/{number}/start", b'{"Detach":false,"Tty":false}')
+    except EnvironmentFault as error:
+        if error.retryable or not _MISSING.search(error.message):
+            raise _failed(error.message) from None
+        yield error.message.encode()
+        yield NOT_FOUND
         return
-    except (asyncio.LimitOverrunError, ConnectionError) as error:
-        raise _failed(f"the engine broke off ({error})") from None
-    finally:
-        writer.close()
+    with closing(writer):
+        async with aclosing(pieces(reader)) as coming:
+            while True:
+                async with _timeout(until_s):
+                    came = await anext(coming, None)
+                if came is None:
+                    return
+                yield came[1]
 
 
 def _timeout(until_s: float) -> asyncio.Timeout:
     return asyncio.timeout(max(0.0, until_s - time.monotonic()))
 
 
-async def _begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: str) -> str:
-    """Have it started; why the engine refused, or nothing."""
-    body = b'{"Detach":false,"Tty":false}'
+async def open_stream(
+    url: str, path: str, body: bytes = b""
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """A call whose answer is what a program writes. Raises `EnvironmentFault`."""
     head = (
-        f"POST /exec/{number}/start HTTP/1.1\r\nHost: engine\r\nContent-Type: application/json\r\n"
+        f"POST {path} HTTP/1.1\r\nHost: engine\r\nContent-Type: application/json\r\n"
         f"Connection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: {len(body)}\r\n\r\n"
     )
-    writer.write(head.encode("ascii") + body)
-    await writer.drain()
-    status = _STATUS.match(await reader.readuntil(b"\r\n\r\n"))
-    if status is not None and status[1] == b"101":
-        return ""
-    said = (await reader.read(REFUSAL_BYTES_MAX)).decode(errors="replace")
-    return " ".join(said.split()) or "the engine does not say why"
+    with ExitStack() as unless_begun:
+        try:
+            reader, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX), limit=HEAD_BYTES_MAX)
+            unless_begun.callback(writer.close)
+            writer.write(head.encode("ascii") + body)
+            status = _STATUS.match(await reader.readuntil(b"\r\n\r\n"))
+            if status is None or status[1] != b"101":
+                raise fault("engine_refused", _refusal(await reader.read(REFUSAL_BYTES_MAX)))
+        except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+            raise fault("engine_failed", f"The container engine failed: {error}.", retryable=True) from None
+        unless_begun.pop_all()
+    return reader, writer
+
+
+async def pieces(
+    reader: asyncio.StreamReader, framed: bool = True
+) -> AsyncGenerator[tuple[int, bytes], None]:
+    """What comes in such a stream, each piece with 1 for stdout or 2 for stderr. That of a terminal has no frames."""
+    with suppress(asyncio.IncompleteReadError, ConnectionError):  # So it ends.
+        while True:
+            stream, left = 1, PIECE_BYTES_MAX
+            if framed:
+                head = await reader.readexactly(FRAME_HEAD_BYTES)
+                stream, left = 1 if head[0] == 1 else 2, int.from_bytes(head[4:], "big")
+            while left:
+                piece = await reader.read(min(left, PIECE_BYTES_MAX))
+                if not piece:
+                    return
+                left -= len(piece)
+                yield stream, piece
+
+
+async def check_by_command(engine: Engine, container: str, check: HealthCheck) -> tuple[str, str]:
+    """What is wrong by the command of the check, or nothing; and its last line. Raises `EnvironmentFault` where it cannot be run."""
+    began_s, code, said = time.monotonic(), 0, b""
+    async with aclosing(run_command(engine, container, check.command, check.timeout_s)) as running:
+        async for piece in running:
+            if isinstance(piece, int):
+                code = piece
+            else:
+                said = (said + piece)[-LAST_WORDS_BYTES_MAX:]
+    last = said.decode(errors="replace").strip().rpartition("\n")[2]
+    if code == KILLED and time.monotonic() - began_s >= check.timeout_s:
+        return f"the command that checks it took longer than {check.timeout_s:g} s", last
+    return f"the command that checks it ended with {code}" if code else "", last
 
 
 async def _code(engine: Engine, number: str) -> int:
@@ -456,7 +436,7 @@ async def _code(engine: Engine, number: str) -> int:
     raise _failed("the engine does not say how it ended")
 
 
-async def _end(engine: Engine, replica: str, number: str) -> None:
+async def _end(engine: Engine, container: str, number: str) -> None:
     """Kill what runs of it. Where the container is gone, so is the command."""
     until_s = time.monotonic() + CODE_WAIT_S
     while time.monotonic() < until_s:
@@ -464,7 +444,7 @@ async def _end(engine: Engine, replica: str, number: str) -> None:
         if not found.running:
             return
         if found.pid:
-            await asyncio.to_thread(_kill_session, found.pid, engine.first_process(replica))
+            await asyncio.to_thread(_kill_session, found.pid, engine.first_process(container))
         await asyncio.sleep(CODE_POLL_S)
 
 

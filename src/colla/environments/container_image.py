@@ -27,6 +27,7 @@ from typing import IO, Final, NamedTuple
 import msgspec
 
 from colla.environments.runtime import fault
+from colla.model.service import HealthCheck
 
 MANIFEST: Final = "manifest.json"
 MANIFEST_BYTES_MAX: Final = 1 << 20
@@ -38,8 +39,8 @@ ENTRIES_MAX: Final = 1_000_000
 """Files of an image; each takes an inode of the disk."""
 VOLUMES_MAX: Final = 16
 _BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
-_VOLUME = re.compile(r"(/[\w@+-][\w.@+-]{0,127}){1,16}/?")
-"""No part that begins with a dot, nor what separates options of mounts."""
+_VOLUME = re.compile(r"(/\.?[\w@+-][\w .@+-]{0,127}){1,16}/?")
+"""No part that climbs, nor what separates options of mounts."""
 PORT_DEFAULT: Final = 8080
 
 
@@ -50,10 +51,32 @@ class ManifestEntry(msgspec.Struct, frozen=True, rename="pascal"):
     layers: tuple[str, ...]
 
 
+class _Check(msgspec.Struct, frozen=True, rename="pascal"):
+    """Times are nanoseconds; 0 is Docker's default."""
+
+    test: list[str] | None = None
+    interval: int = 0
+    timeout: int = 0
+    retries: int = 0
+
+    @property
+    def health(self) -> HealthCheck:
+        kind, *words = self.test or ["NONE"]
+        command = {"CMD": words, "CMD-SHELL": ["/bin/sh", "-c", *words]}.get(kind, [])
+        interval_s, timeout_s = (
+            min(max(time, 0), 3600e9) / 1e9 or 30.0 for time in (self.interval, self.timeout)
+        )
+        failures = min(max(self.retries, 0), 1000) or 3
+        return HealthCheck("", interval_s, timeout_s, command=tuple(command), failures_max=failures)
+
+
 class _Settings(msgspec.Struct, frozen=True, rename="pascal"):
     exposed_ports: dict[str, object] | None = None
     volumes: dict[str, object] | None = None
     working_dir: str = ""
+    user: str = ""
+    stop_signal: str = ""
+    healthcheck: _Check | None = None
 
 
 class _Config(msgspec.Struct, frozen=True):
@@ -72,6 +95,9 @@ class Image(msgspec.Struct, frozen=True):
     architecture: str
     ports: tuple[int, ...]
     volumes: tuple[str, ...]
+    user: str = ""
+    stop_signal: str = ""
+    health: HealthCheck = HealthCheck()
 
     @property
     def port(self) -> int:
@@ -147,19 +173,27 @@ def read_image(folder: Path) -> Image:
         files=files,
         architecture=config.architecture,
         ports=tuple(sorted(ports)),
-        volumes=tuple(sorted(settings.volumes or {})),
+        volumes=tuple(sorted({path.rstrip("/") for path in settings.volumes or {}})),
+        user=settings.user,
+        stop_signal=settings.stop_signal,
+        health=(settings.healthcheck or _Check()).health,
     )
 
 
 def _check_settings(settings: _Settings) -> None:
     """Refuse what only makes sense to break out with; engines of today refuse most of it too. Raises `EnvironmentFault`."""
     # runc before 1.1.12 entered /proc/self/fd/N as working folder, which led out of the container (CVE-2024-21626).
-    folder = posixpath.normpath(posixpath.join("/", settings.working_dir)).lstrip("/")
-    if folder.split("/", 1)[0] in ("proc", "sys", "dev"):
+    if is_of_the_kernel(settings.working_dir):
         raise fault("image_malformed", f"The image wants to work in {settings.working_dir[:100]!r}.")
     volumes = settings.volumes or {}
     if len(volumes) > VOLUMES_MAX or not all(_VOLUME.fullmatch(path) for path in volumes):
         raise fault("image_malformed", f"The image may name {VOLUMES_MAX} volumes, by whole plain paths.")
+
+
+def is_of_the_kernel(path: str) -> bool:
+    """Whether the path in a container leads to the kernel rather than to files."""
+    parts = posixpath.normpath(posixpath.join("/", path)).lstrip("/").split("/")
+    return parts[0] in ("proc", "sys", "dev") and parts[:2] != ["dev", "shm"]
 
 
 def _is_tcp(port: str) -> bool:

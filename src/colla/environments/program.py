@@ -410,7 +410,7 @@ class Replica:
             self._unhealthy_because = ""
             self._remember(ready_at=time.time())
             self._tell_ready()
-        while check.path or check.tcp or check.command:
+        while check.path or check.tcp or check.command or self.record.spec.specification.programs:
             await self._keep_checking(running, check)
 
     async def _keep_checking(self, running: Running, check: HealthCheck) -> None:
@@ -430,6 +430,8 @@ class Replica:
                 return
 
     async def _problem(self, running: Running, check: HealthCheck) -> str:
+        if self.record.spec.specification.programs and (problem := await running.check_problem()):
+            return problem
         if check.path:
             return await problem_of(self.place.endpoint, check.path, check.timeout_s)
         if check.tcp:

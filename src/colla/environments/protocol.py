@@ -78,6 +78,9 @@ TOKEN_VARIABLE: Final = "COLLA_GROUP_TOKEN"
 USES_VARIABLE: Final = "COLLA_USES_"
 """Beginning of the variables that tell where the services are that a service uses; its name in capitals follows."""
 DATA_VARIABLE: Final = "COLLA_DATA"
+PORTS_SUFFIX: Final = ".in"
+"""Behind the path of a replica's endpoint: the socket that leads to the specification's `ports`. A connection begins with one byte, the
+port's place among them; a datagram stands behind two bytes of length, the higher one first."""
 
 Phase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
 Isolation = Literal["nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "none"]
@@ -253,6 +256,8 @@ class ExecRequest(Wire, frozen=True, kw_only=True):
 
     command: tuple[str, ...]
     timeout_s: float = 60.0
+    program: str = ""
+    """In which container of a household; else in the one to which its endpoint leads."""
 
 
 class ExecOutput(Wire, frozen=True, kw_only=True):

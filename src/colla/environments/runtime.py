@@ -20,6 +20,7 @@ import resource
 import shutil
 import socket
 import stat
+import subprocess
 import sys
 import tempfile
 import time
@@ -31,7 +32,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from colla.environments.protocol import EnvironmentFault, Exit, PrepareProgress, ReplicaSpec
+from colla.environments.protocol import PORTS_SUFFIX, EnvironmentFault, Exit, PrepareProgress, ReplicaSpec
 from colla.model.ids import ReplicaId, digest
 
 SOCKET_PATH_BYTES_MAX: Final = 100
@@ -162,6 +163,8 @@ class Place:
         """Where the bridge takes commands to run beside its program."""
         self.follower = endpoint.with_name(endpoint.name + ".fol")
         """Where the follower of what it keeps listens."""
+        self.ports = endpoint.with_name(endpoint.name + PORTS_SUFFIX)
+        """Where the further ports of a household are reached."""
         self._record = path / "record.json"
 
     def create(self, record: Record) -> None:
@@ -190,6 +193,7 @@ class Place:
         """What a replica kept dies with it; so does its socket."""
         self.endpoint.unlink(missing_ok=True)
         self.app_socket.unlink(missing_ok=True)
+        self.ports.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
         self.follower.unlink(missing_ok=True)
         remove_tree(self.scratch)
@@ -264,8 +268,14 @@ def remove_tree(path: Path) -> None:
         target.chmod(0o700)
         shutil.rmtree(target, ignore_errors=True)
 
-    if path.exists():
-        shutil.rmtree(path, onerror=unlock)
+    try:
+        if path.exists():
+            shutil.rmtree(path, onerror=unlock)
+    except PermissionError:
+        # What containers wrote belongs to further ids of this user, which only the engine's user namespace has.
+        words = ["podman", "unshare", "rm", "-rf", "--", str(path)]
+        if not shutil.which("podman") or subprocess.run(words, capture_output=True, cwd="/").returncode:
+            raise
 
 
 # -- artifacts ------------------------------------------------------------------------------------------------

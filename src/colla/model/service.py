@@ -190,6 +190,8 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     entrypoint: tuple[str, ...] | None = None
     """Where it is said, even empty, the image's command does not count either."""
     user: _Path = ""
+    groups: _Hosts = ()
+    """Further groups of its user."""
     workdir: _Path = ""
     mounts: Annotated[tuple[Mount, ...], Meta(max_length=64)] = ()
     """A `VOLUME` of the image that is no target here becomes a volume by itself."""

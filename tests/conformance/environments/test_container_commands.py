@@ -66,14 +66,14 @@ async def test_commands_run_inside(bench: Bench, site, tmp_path: Path) -> None:
     beyond.write_text("of the computer")
     script = f"""
       cat /inside.txt; echo; echo $COLOUR $WHISPER; test -e {beyond} || echo not the computer
-      touch /x 2>/dev/null || echo read-only; echo interfaces $(ls /sys/class/net)
+      touch /x && echo writable; echo interfaces $(ls /sys/class/net)
       busybox grep -E '^(CapEff|NoNewPrivs|Seccomp):' /proc/self/status | busybox tr '\\t' ' '; echo oh >&2; exit 3
     """
     text, code = await run(site, "/bin/sh", "-c", script)
     assert code == 3
     assert set(text.split("\n")) - {""} == {
-        "from the image", f"blue {SECRET}", "not the computer", "read-only", "interfaces lo",
-        "CapEff: 0000000000000000", "NoNewPrivs: 1", "Seccomp: 2", "oh",
+        "from the image", f"blue {SECRET}", "not the computer", "writable", "interfaces lo",
+        "CapEff: 00000000800405fb", "NoNewPrivs: 0", "Seccomp: 2", "oh",
     }  # fmt: skip
     assert beyond.read_text() == "of the computer"
 

@@ -13,12 +13,14 @@ import oci
 import pytest
 import pytest_asyncio
 from container_bench import Bench, own_podman
-from patience import eventually
+from msgspec.structs import replace
 
 from colla.client.images import AddedFile, add_files
+from colla.environments.household.plan import read_report
+from colla.environments.household.processes import set_frozen
 from colla.environments.protocol import EnvironmentFault
 from colla.environments.runtime import Place
-from colla.model.service import HealthCheck
+from colla.model.service import HealthCheck, Program
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -67,8 +69,11 @@ async def test_an_image_serves(bench: Bench) -> None:
         await asked(place)
 
 
-async def test_what_a_container_is_kept_from(bench: Bench) -> None:
-    """It writes nowhere but to /tmp, has no capability, and no network but itself."""
+async def test_what_a_container_of_docker_is_kept_from(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a user namespace it writes nowhere but to /tmp, and has no capability. Podman speaks Docker's API here."""
+    monkeypatch.setattr(bench.driver, "_abilities", replace(bench.driver._abilities, is_podman=False))
+    with pytest.raises(EnvironmentFault, match="Docker cannot"):
+        await bench.launch(bench.household(oci.image(SITE), Program("web")))
     script = """
       touch /x 2>/dev/null || echo root is read-only
       touch /tmp/x && echo tmp is writable
@@ -109,17 +114,15 @@ async def test_how_it_ended_is_told(bench: Bench) -> None:
 
 
 async def test_a_container_whose_runner_was_killed_is_not_left_behind(bench: Bench) -> None:
-    from colla.environments.container_engine import connect, container_name
-
-    spec = bench.spec(["/bin/sleep", "600"])
-    _, place = await bench.launch(spec)
-    client = connect(bench.driver._engine.url)
-    await eventually(lambda: (place.path / "connected").exists())
-    assert client.containers.get(container_name(spec.replica)).status == "running"
+    """Not even in the middle of a cut."""
+    spec = bench.spec(SITE)
+    _, place = await bench.ready(spec)
+    report = read_report(place.path)
+    assert bench.driver._engine.containers(spec.replica)
+    for freezer in report.freezers:
+        set_frozen(Path(freezer), True)
     await bench.driver.abandon(place)
-    names = [each.name for each in client.containers.list(all=True)]
-    assert container_name(spec.replica) not in names
-    client.close()
+    assert not bench.driver._engine.containers(spec.replica) and not report.firsts["app"].lives()
 
 
 async def test_images_that_cannot_be_run(bench: Bench) -> None:
@@ -132,44 +135,38 @@ async def test_images_that_cannot_be_run(bench: Bench) -> None:
 
 async def test_whoever_comes_second_finds_it_gone(bench: Bench) -> None:
     """The runner and the environment both remove what has ended."""
-    spec = bench.spec(["/bin/sleep", "600"])
-    _, place = await bench.launch(spec)
-    await eventually(lambda: (place.path / "connected").exists())
+    spec = bench.spec(SITE)
+    await bench.ready(spec)
     engine = bench.driver._engine
-    await asyncio.gather(*(asyncio.to_thread(engine.remove, spec.replica) for _ in range(4)))
-    assert engine.usage(spec.replica) == (None, None, None)
+    (name,) = engine.containers(spec.replica)
+    await asyncio.gather(*(asyncio.to_thread(engine.remove, name) for _ in range(4)))
+    assert not engine.containers(spec.replica)
 
 
 async def test_an_engine_that_is_away_when_a_container_ends(tmp_path: Path) -> None:
     """It is removed, and its end told, when the engine is back; before, nobody ever heard of its end."""
     from colla.environments import container_engine
-    from colla.environments.container_engine import container_name
 
     with own_podman(tmp_path):
         bench = Bench(tmp_path)
         engine = bench.driver._engine
-        spec = bench.spec(["/bin/sleep", "600"])
+        spec = bench.spec(SITE)
         replica, place = await bench.launch(spec)
         try:
-            await eventually(lambda: (place.path / "connected").exists())
-            program = engine.first_process(spec.replica)
+            await replica.until_listening()
+            program = read_report(place.path).firsts["app"].pid
             container_engine.end_service(bench.runtime)
             try:
                 with pytest.raises(EnvironmentFault, match="engine failed"):
                     await asyncio.to_thread(engine.remove, spec.replica)
-                assert engine.usage(spec.replica) == (None, None, None)
                 os.kill(program, signal.SIGKILL)
                 ended = asyncio.create_task(replica.until_exit())
                 await replica._inner.until_exit()
                 done, _ = await asyncio.wait([ended], timeout=1.0)
                 assert not done, "nobody knows yet that nothing is left"
             finally:
-                url = await asyncio.to_thread(container_engine._serve_podman, bench.runtime)
-            assert (await ended).reason == "exited"
-            client = container_engine.connect(url)
-            assert container_name(spec.replica) not in [
-                each.name for each in client.containers.list(all=True)
-            ]
-            client.close()
+                await asyncio.to_thread(container_engine._serve_podman, bench.runtime)
+            assert "engine failed" in (await ended).message
+            assert not engine.containers(spec.replica)
         finally:
             await bench.close()

@@ -69,4 +69,4 @@ def test_container_without_an_engine(nobody: Nobody) -> None:
     run = f"raise SystemExit(program.main(['container', '--runtime', '{nobody.folder}/bare']))"
     done = nobody.python("-c", hidden + run)
     assert done.returncode == 1
-    assert done.stderr.strip() == "There is no container engine here. Install Podman or Docker."
+    assert done.stderr.strip() == "There is no container engine here. Install Podman."

@@ -18,7 +18,15 @@ from container_bench import Bench, own_podman
 from colla.environments.container_image import read_image
 from colla.environments.protocol import EnvironmentFault, GroupAccess
 from colla.environments.runtime import Place
-from colla.model.service import OUTGOING_USE, HealthCheck, Limits
+from colla.model.service import (
+    FURTHER_CAPABILITIES,
+    OUTGOING_USE,
+    USUAL_CAPABILITIES,
+    HealthCheck,
+    Limits,
+    Mount,
+    Program,
+)
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -27,12 +35,7 @@ pytestmark = [
 
 ATTEMPTS = """
 tried() { name="$1"; shift; if "$@" >/tmp/said 2>&1; then echo "$name: done"; else echo "$name: refused"; fi; }
-by_way() {  # A way is there a moment after the program.
-  for _ in $(busybox seq 200); do
-    printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 10 127.0.0.1 $1 >/tmp/way && break; sleep 0.1
-  done
-  busybox grep -q "$2" /tmp/way
-}
+by_way() { printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 60 127.0.0.1 $1 | busybox grep -q "$2"; }
 tried "read the disk" head -c 1 /disk
 tried "read the memory" head -c 1 /memory
 tried "make a device" busybox mknod /tmp/disk b $MAJOR $MINOR
@@ -42,7 +45,7 @@ tried "read by a link of the image" cat /outside$SECRET
 tried "read kernel memory" head -c 1 /proc/kcore
 tried "read the kernel's log" busybox dmesg
 tried "mount" busybox mount -t proc none /tmp
-tried "change root" busybox chroot /proc/1/root /bin/true
+tried "leave by changing root" busybox chroot /proc/1/root/../../.. /bin/cat $SECRET
 tried "new user namespace" busybox unshare -r true
 tried "new mounts" busybox unshare -m true
 tried "enter a namespace" busybox nsenter -t 1 -m true
@@ -52,6 +55,12 @@ tried "restart the computer" sh -c 'echo b > /proc/sysrq-trigger'
 tried "call a program for events" sh -c 'echo /tmp/x > /sys/kernel/uevent_helper'
 tried "make a control group" mkdir /sys/fs/cgroup/memory/mine
 tried "write the root" touch /x
+tried "give a file away" busybox chown 999:999 /x
+tried "read a device in a volume" head -c 1 /volume/disk
+tried "add a route" busybox ip route add default dev eth0
+tried "reach a gateway" busybox nc -w 1 172.29.0.1 $HOST_PORT
+tried "reach the computer by name" busybox nc -w 2 host.containers.internal $HOST_PORT
+tried "look up a name" busybox nslookup example.org
 tried "write the door" touch /run/colla-group/x
 tried "open the terminal" sh -c 'echo x > /dev/tty'
 tried "change the clock" busybox adjtimex -t 10001
@@ -63,6 +72,7 @@ tried "go by a way" by_way ${COLLA_USES_OUR_API##*:} "heard token our-api"
 tried "go out" by_way ${HTTPS_PROXY##*:} "heard token network:internet"
 tried "knock at the door" test -S /run/colla-group/group.sock -a -w /run/colla-group/group.sock
 set -- /proc/[0-9]*; echo "processes: $#"
+echo "root:" $(head -n 1 /proc/self/uid_map)
 echo "devices:" $(ls /disk /memory)
 echo "interfaces:" $(ls /sys/class/net)
 echo "descriptors:" $(ls /proc/self/fd)
@@ -74,8 +84,8 @@ BOMBS = """
 ( while true; do sleep 60 & done ) 2>/dev/null
 set -- /proc/[0-9]*; echo "processes: $#"
 busybox killall sleep
-for file in /tmp/bomb /dev/shm/bomb; do busybox dd if=/dev/zero of=$file bs=1M count=120 2>/dev/null; done
-set -- $(busybox stat -c %s /tmp/bomb /dev/shm/bomb); echo "bytes: $1 $2"
+busybox dd if=/dev/zero of=/dev/shm/bomb bs=1M count=120 2>/dev/null
+echo "bytes:" $(busybox stat -c %s /dev/shm/bomb)
 echo finished; sleep 60
 """
 EXPECTED_VARIABLES = {
@@ -84,7 +94,7 @@ EXPECTED_VARIABLES = {
     *("NODE_USE_ENV_PROXY", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
     *("PATH", "HOME", "HOSTNAME", "TERM", "PWD", "SHLVL", "OLDPWD", "container"),
 }
-WITH_LEAVE = ["go by a way", "go out", "knock at the door"]
+WITH_LEAVE = ["write the root", "give a file away", "go by a way", "go out", "knock at the door"]
 BEYOND = ("../../../../../../..{}/up", "/..{}/absolute", "link{}/linked", "hard")
 
 
@@ -133,12 +143,13 @@ def listening() -> Iterator[int]:
 async def found(
     bench: Bench, listening: int, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[tuple[dict[str, str], Place]]:
-    """What came of every attempt, made by root in the container, the image having brought devices."""
+    """What came of every attempt, made by root in a container with all that one may ask for, the image having brought devices."""
     secret = tmp_path_factory.mktemp("private") / "key"
     secret.write_text("secret")
     disk = os.stat("/").st_dev  # noqa: PTH116 - the number of the device
     devices = [
         entry("disk", tarfile.BLKTYPE, devmajor=os.major(disk), devminor=os.minor(disk)),
+        entry("volume/disk", tarfile.BLKTYPE, devmajor=os.major(disk), devminor=os.minor(disk)),
         entry("memory", tarfile.CHRTYPE, devmajor=1, devminor=1),
     ]
     image = with_entries(
@@ -158,7 +169,9 @@ async def found(
     touching = HealthCheck(
         command=("touch", str(secret.with_name("touched"))), interval_s=0.1, timeout_s=60.0
     )
-    spec = bench.spec_of(image, env=env, group=access, health=touching, uses=("our-api", OUTGOING_USE))
+    most = USUAL_CAPABILITIES + FURTHER_CAPABILITIES
+    program = Program("thief", env=env, capabilities=most, mounts=(Mount("volume", "/volume", "volume"),))
+    spec = bench.household(image, program, group=access, health=touching, uses=("our-api", OUTGOING_USE))
     replica, place = await bench.launch(spec)
     await bench.said(place, "finished")
     checked = await replica.check_problem()
@@ -191,9 +204,9 @@ def an_address() -> str:
 async def test_nothing_of_the_computer_is_reached(found: tuple[dict[str, str], Place]) -> None:
     results, _ = found
     tried = {name: result for name, result in results.items() if result in ("done", "refused")}
-    assert len(tried) == 29
+    assert len(tried) == 35
     assert [name for name, result in tried.items() if result == "done"] == WITH_LEAVE
-    assert results["interfaces"] == "lo"
+    assert results["interfaces"] == "eth0 lo"
     assert results["devices"] == ("/disk /memory" if os.getuid() == 0 else "")
     assert int(results["processes"]) <= 3, "it sees its own processes alone"
 
@@ -205,10 +218,13 @@ async def test_no_command_of_a_service_runs_outside(found: tuple[dict[str, str],
     assert results["checked"] == "the command that checks it ended with 1"
 
 
-async def test_it_has_no_rights_and_inherits_nothing(found: tuple[dict[str, str], Place]) -> None:
+async def test_its_rights_end_with_its_user_namespace_and_it_inherits_nothing(
+    found: tuple[dict[str, str], Place],
+) -> None:
     results, _ = found
-    assert {results[name].strip("0") for name in ("CapEff", "CapPrm", "CapBnd", "CapInh")} == {""}
-    assert (results["NoNewPrivs"], results["Seccomp"]) == ("1", "2")
+    assert results["root"].split()[1] != "0", "its root is not the computer's"
+    assert not int(results["CapBnd"], 16) & ~0xA98C65FB, "no more than it asked for"
+    assert results["Seccomp"] == "2"
     assert results["descriptors"] in ("0 1 2", "0 1 2 3")
     assert set(results["variables"].split()) <= EXPECTED_VARIABLES
 
@@ -230,7 +246,7 @@ async def test_it_asks_the_group_through_its_door(found: tuple[dict[str, str], P
 
 
 async def test_bombs_are_bounded(bench: Bench) -> None:
-    """Processes, and every place that can be written: what is written there counts as memory."""
+    """Processes, and what is written to memory."""
     limits = Limits(memory_bytes=256 << 20, cpus=1.0, processes=32)
     if not {"processes", "memory_bytes"} <= set(bench.driver.info.limits_enforced):
         pytest.skip("this engine bounds neither processes nor memory here, and says so")
@@ -241,6 +257,17 @@ async def test_bombs_are_bounded(bench: Bench) -> None:
     assert 16 <= int(results["processes"]) <= 32
     written = [int(size) for size in results["bytes"].split()]
     assert all(0 < size <= 64 << 20 for size in written), written
+
+
+@pytest.mark.parametrize("opening", ["exec >/bomb", "exec >/volume/bomb", "exec >/bomb; rm /bomb"])
+async def test_what_it_writes_to_the_disk_is_bounded(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, opening: str
+) -> None:
+    monkeypatch.setattr("colla.environments.container.WRITTEN_BYTES_MAX", 8 << 20)
+    script = f"{opening}; dd if=/dev/zero bs=1M count=20; sleep 600"
+    program = Program("filler", command=("sh", "-c", script), mounts=(Mount("volume", "/volume", "volume"),))
+    replica, _ = await bench.launch(bench.household(oci.image([]), program))
+    assert "it wrote more than 8 MiB" in (await replica.until_exit()).message
 
 
 async def test_archives_do_not_leave_their_storage(bench: Bench, tmp_path: Path) -> None:

@@ -11,13 +11,9 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("docker", reason="docker is not installed")
-
 from colla.environments import container_engine
-from colla.environments.container_engine import connect, creation, has_init
-from colla.environments.container_image import Image
+from colla.environments.container_engine import Engine, has_init
 from colla.environments.protocol import EnvironmentFault
-from colla.model.service import Limits
 
 
 @pytest.fixture
@@ -45,23 +41,9 @@ def test_a_first_process_where_the_engine_brings_one(
     assert has_init(about, is_podman) is wanted
 
 
-def test_nothing_is_granted(tmp_path: Path) -> None:
-    image = Image(tmp_path, "sha256:00", (), "amd64", (8080,), ("/data",))
-    asked = creation(image, "ab" * 16, (), {}, Limits(memory_bytes=1 << 26, processes=20), init=True)
-    assert asked["network_mode"] == "none"
-    assert asked["read_only"] is True
-    assert asked["cap_drop"] == ["ALL"]
-    assert asked["security_opt"] == ["no-new-privileges"]
-    assert asked["mounts"] == []
-    assert asked["init"] is True
-    assert asked["memswap_limit"] == asked["mem_limit"] == 1 << 26, "no swap beside it"
-    assert set(asked["tmpfs"]) == {"/tmp", "/data"}
-    assert not {"privileged", "devices", "volumes", "cap_add", "pid_mode", "ipc_mode"} & set(asked)
-
-
 @pytest.fixture
 def going_away() -> Iterator[str]:
-    """An engine that says its version once, and then closes every connection: what its client meets is no `DockerException`."""
+    """An engine that says its version once, and then closes every connection."""
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         path = f"{folder}/engine"
         listener.bind(path)
@@ -88,6 +70,7 @@ def going_away() -> Iterator[str]:
 
 
 def test_an_engine_that_goes_away_is_a_fault(going_away: str) -> None:
+    assert Engine(going_away).call("GET", "/version") == {"ApiVersion": "1.41"}
     with pytest.raises(EnvironmentFault, match="The container engine failed") as failed:
-        connect(going_away)
+        Engine(going_away).call("GET", "/version")
     assert failed.value.retryable

@@ -1,0 +1,117 @@
+"""Where the follower of a household runs: as root of the containers' ids, with nothing in sight but Python and what is kept.
+
+`python jail.py FIRST_ID IDS KEPT EMPTY SHOWN... -- COMMAND...` is started by the runner, which is root of the computer or of the engine's user
+namespace (then FIRST_ID is 0). The follower reads a stranger's databases, so it gets no network, no other processes, and of all
+capabilities only those that keep owners and modes. Standard library only.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import Final, NoReturn
+
+NAMESPACES: Final = {
+    "user": 0x1000_0000,
+    "mnt": 0x2_0000,
+    "net": 0x4000_0000,
+    "pid": 0x2000_0000,
+    "ipc": 0x800_0000,
+}
+KEPT: Final = "/kept"
+CAPABILITIES: Final = (0, 1, 3, 4, 28)
+"""CHOWN, DAC_OVERRIDE, FOWNER, FSETID, LEASE."""
+READ_ONLY, NO_SUID, NO_DEVICES, NO_EXEC, REMOUNT, BIND, MOVE, ALL_PRIVATE = (
+    1,
+    2,
+    4,
+    8,
+    0x20,
+    0x1000,
+    0x2000,
+    0x4_4000,
+)
+END_WITH_PARENT, DROP_CAPABILITY, NO_NEW_PRIVILEGES = 1, 24, 38
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def system_call(name: str, *arguments: object) -> None:
+    """One that Python lacks. Raises `OSError`."""
+    if getattr(_LIBC, name)(*arguments) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{name}: {os.strerror(number)}")
+
+
+def _mount(source: str, target: Path, flags: int, kind: bytes | None = None) -> None:
+    system_call("mount", os.fsencode(source), bytes(target), kind, ctypes.c_ulong(flags), None)
+
+
+def _show(source: str, target: Path, flags: int) -> None:
+    target.mkdir(parents=True, exist_ok=True)
+    _mount(
+        source, target, BIND | 0x4000
+    )  # With what is mounted below, which a user namespace may not uncover.
+    _mount("", target, REMOUNT | BIND | NO_SUID | NO_DEVICES | flags | os.statvfs(target).f_flag & NO_EXEC)
+
+
+def _change_root(root: Path, kept: str, shown: list[str]) -> None:
+    os.umask(0o022)
+    _mount("", Path("/"), ALL_PRIVATE)
+    _mount("tmpfs", root, NO_SUID, b"tmpfs")
+    for folder in shown:
+        _show(folder, root / folder[1:], READ_ONLY)
+    _show(kept, root / KEPT[1:], 0)
+    for folder in ("dev", "proc"):
+        (root / folder).mkdir()
+    for device in ("dev/null", "dev/urandom"):
+        (root / device).touch()
+        _mount(f"/{device}", root / device, BIND)
+    _mount("proc", root / "proc", READ_ONLY | NO_SUID | NO_DEVICES | NO_EXEC, b"proc")
+    _mount("", root, REMOUNT | BIND | NO_SUID | READ_ONLY)
+    os.chdir(root)
+    _mount(".", Path("/"), MOVE)
+    os.chroot(".")
+
+
+def _become(command: list[str], shifted: bool, tell: int, hear: int) -> NoReturn:
+    if shifted:
+        system_call("unshare", NAMESPACES["user"])
+        os.write(tell, b".")
+        os.read(hear, 1)
+        os.setgroups([])
+        os.setgid(0)
+        os.setuid(0)
+    for capability in range(int(Path("/proc/sys/kernel/cap_last_cap").read_text()) + 1):
+        if capability not in CAPABILITIES:
+            system_call("prctl", DROP_CAPABILITY, capability, 0, 0, 0)
+    system_call("prctl", NO_NEW_PRIVILEGES, 1, 0, 0, 0)
+    system_call("prctl", END_WITH_PARENT, signal.SIGKILL, 0, 0, 0)
+    os.execve(command[0], command, {"LANG": "C.UTF-8"})
+
+
+def main(words: list[str]) -> int:
+    """Returns as the command does."""
+    split = words.index("--")
+    (first_id, ids, kept, empty, *shown), command = words[:split], words[split + 1 :]
+    command[0] = str(Path(command[0]).resolve())  # A virtual environment is not in sight.
+    system_call("unshare", NAMESPACES["pid"] | NAMESPACES["net"] | NAMESPACES["ipc"])
+    (heard, tell), (hear, answer) = os.pipe(), os.pipe()
+    child = os.fork()
+    if not child:
+        os.close(answer)
+        system_call("unshare", NAMESPACES["mnt"])
+        _change_root(Path(empty), kept, shown)
+        _become(command, first_id != "0", tell, hear)
+    os.close(tell)
+    if os.read(heard, 1):
+        for name in ("uid_map", "gid_map"):
+            Path(f"/proc/{child}/{name}").write_text(f"0 {first_id} {ids}")
+        os.write(answer, b".")
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))

@@ -1,0 +1,705 @@
+"""What a container replica runs beside its containers: it starts them in their order, speaks for them, and ends with them.
+
+It is started by the process environment's bridge, which owns listener, log and recovery. In this order: what the service keeps is laid;
+all containers are made; empty volumes are filled; each gets its mounts and its address; and only then the first program starts.
+
+A container that ends is started again by its `restart`. The replica ends when one that is essential fails for good, when the one behind
+the endpoint has ended, or all have. Failing does not count while others are still coming up: many programs just end until their
+database answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from colla.environments.bridge.changes import place_of
+from colla.environments.bridge.escort import Escort, Kept
+from colla.environments.container_engine import (
+    LIBPOD,
+    SIGNALS,
+    Engine,
+    check_by_command,
+    container_name,
+    open_stream,
+    pieces,
+)
+from colla.environments.container_image import Image
+from colla.environments.household import files, jail, network, plan, processes
+from colla.environments.protocol import EnvironmentFault, Exit
+from colla.environments.runtime import (
+    Identity,
+    Place,
+    complain,
+    fault,
+    listen_on,
+    private_folder,
+    until_ended,
+    write_whole,
+)
+from colla.model.service import VOLUMES, Condition, HealthCheck, Keeps, Port, Program
+
+LISTENER: Final = 3
+"""The first inherited socket (systemd's LISTEN_FDS)."""
+PASSED_ON: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+POLL_S: Final = 0.1
+"""Nobody tells when a program listens, or when the engine has noticed an end."""
+LINE_BYTES_MAX: Final = 8000
+LAST_WORDS_S: Final = 2.0
+"""What a program wrote before its end may arrive this much after it."""
+FAILURES_MAX: Final = 3
+"""In a row, each within `COMING_UP_S` of its start."""
+COMING_UP_S: Final = 60.0
+RESTART_S_MAX: Final = 5.0
+USUAL_PORT_S: Final = 10.0
+"""So long a program is expected at a port that its image names."""
+CHECK_SOON_S, CHECK_HEALTHY_S = 2.0, 30.0
+"""Between two checks at least: each makes the engine start programs, of which Podman leaves two waiting for five minutes."""
+WATCH_S: Final = 1.0
+UNMEASURED_S_MAX: Final = 60.0
+FILLING_SHARE: Final = 1 / 32
+"""When the disk has lost so much of what may be written, it is measured who took it."""
+NO_IDS: Final = "This computer's user has no further ids, which images need that change their user: install `uidmap`, and see /etc/subuid."
+
+
+class Container:
+    """One of them, through all its starts."""
+
+    def __init__(self, house: Household, program: Program, image: Image) -> None:
+        self.house, self.program, self.image = house, program, image
+        self.name = container_name(house.spec.replica, program.name)
+        self.first: Identity | None = None
+        """Its first process, from when its namespaces exist until its end."""
+        self.inside: network.Inside | None = None
+        self.groups: processes.Groups | None = None
+        self.written: Path | None = None
+        """Where the engine has what it writes to its root."""
+        self.reached: set[Condition] = set()
+        self.running = self.over = False
+        self.problem = "has not started"
+        self.code = 0
+        self.began_s = 0.0
+        self.listens: dict[Port, tuple[str, int]] = {}
+        self._last_line = ""
+        self._output: asyncio.Task[None] | None = None
+        self._held = ExitStack()
+
+    async def _call(self, method: str, what: str) -> Any:
+        return await asyncio.to_thread(self.house.engine.call, method, f"/containers/{self.name}/{what}")
+
+    async def wire(self) -> None:
+        """Podman makes namespaces and mounts for who attaches, and lets the program wait. Docker starts it first."""
+        house = self.house
+        try:
+            reader, writer = await open_stream(
+                house.engine.url, f"/containers/{self.name}/attach?stream=1&stdout=1&stderr=1"
+            )
+        except EnvironmentFault as error:
+            raise fault(error.code, f"{self.program.name}: {error.message}") from None
+        self._held.callback(writer.close)
+        self._output = house.spawn(self._copy_output(reader))
+        if not house.plan.abilities.is_podman:
+            await self._call("POST", "start")
+        about = await self._call("GET", "json")
+        self.first = Identity.of(about["State"]["Pid"])
+        if self.first is None:
+            return
+        self.groups = processes.Groups(self.first.pid, about["Id"])
+        house.tell()
+        if house.plan.abilities.is_podman and self.written is None:
+            upper = (about["GraphDriver"]["Data"] or {}).get("UpperDir")
+            self.written = Path(upper) if upper else await asyncio.to_thread(house.root_of, self.program.name)
+            if not upper:
+                size_bytes = await asyncio.to_thread(files.size_of, [self.written], sys.maxsize)
+                house.written_bytes_max += size_bytes
+        self.inside = network.Inside(self.first.pid, house.addresses.of[self.program.name])
+        self._held.callback(self.inside.close)
+        if not self.program.network_of:
+            self.inside.plug_in()
+            if self.program.networks and 53 not in (
+                *self.image.ports,
+                *(port.number for port in house.ports),
+            ):
+                self.inside.serve_names(house.addresses.known_to(self.program))
+            for port, way in enumerate(house.ways, plan.WAYS_PORT):
+                await self.inside.serve(port, way)
+
+    async def _copy_output(self, reader: asyncio.StreamReader) -> None:
+        rests = {1: b"", 2: b""}
+        async for stream, piece in pieces(reader, framed=not self.program.tty):
+            *lines, rests[stream] = (rests[stream] + piece).split(b"\n")
+            if len(rests[stream]) > LINE_BYTES_MAX:
+                lines.append(rests[stream])
+                rests[stream] = b""
+            self._say(stream, lines)
+        for stream, rest in rests.items():
+            self._say(stream, [rest] if rest else [])
+
+    def _say(self, stream: int, lines: list[bytes]) -> None:
+        before = f"{self.program.name} | ".encode() if len(self.house.containers) > 1 else b""
+        file = (sys.stdout if stream == 1 else sys.stderr).buffer
+        file.write(b"".join(before + line.rstrip(b"\r") + b"\n" for line in lines))
+        last = next((line for line in reversed(lines) if line.strip()), b"")
+        self._last_line = last[:300].decode(errors="replace").strip() or self._last_line
+
+    async def live(self) -> None:
+        """From waiting for others to its last end."""
+        house, program = self.house, self.program
+        awaited: dict[str, Condition] = {program.network_of: "started"} if program.network_of else {}
+        for name, condition in (awaited | program.after).items():
+            other = house.containers[name]
+            self._now(f"waits for {name}" + ("" if other.program.essential else f" to be {condition}"))
+            await house.until(functools.partial(other.has_decided, condition))
+            if condition not in other.reached:
+                raise fault("not_started", f"{program.name} waits for {name}. {other.exit().message}")
+        failures, pause_s = 0, 0.25
+        while not house.ending.is_set():
+            excused = any(one.is_coming_up() for one in house.containers.values() if self._may_need(one))
+            started_s = time.monotonic()
+            exit = await self._run()
+            if time.monotonic() - started_s > COMING_UP_S:
+                failures, pause_s = 0, 0.25
+            failures += bool(self.code) and not excused
+            again = program.restart == "always" or (program.restart == "on-failure" and bool(self.code))
+            counts = program.essential or self is house.front
+            if not again or not self._restarts_alone() or (failures >= FAILURES_MAX and counts):
+                self.over = True
+                needed = self is house.front or all(one.over for one in house.containers.values())
+                if needed or (counts and (again or self.code)):
+                    house.end(exit)
+                else:
+                    self._now("")
+                return
+            if not house.ending.is_set():
+                complain(f"{exit.message} It is started again.")
+                self._now(f"ended with code {self.code}" if self.code else "")
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, RESTART_S_MAX if self.code and counts else COMING_UP_S)
+
+    def _may_need(self, other: Container) -> bool:
+        return other is not self and not other.waits_for(self.program.name)
+
+    def waits_for(self, name: str) -> bool:
+        """Whether it starts only after that one, by way of others too."""
+        behind = {name}
+        for one in self.house.containers.values():
+            if behind & {*one.program.after, one.program.network_of}:
+                behind.add(one.program.name)
+        return self.program.name in behind - {name}
+
+    def _restarts_alone(self) -> bool:
+        others = [one.program for one in self.house.containers.values() if one is not self]
+        lends = any(one.network_of == self.program.name for one in others)
+        return bool(others) and not lends and not plan.has_part_of_volume(self.program)
+
+    def has_decided(self, condition: Condition) -> bool:
+        """Whether it has come so far, or never will."""
+        return condition in self.reached or self.over
+
+    def is_coming_up(self) -> bool:
+        """Whether others may still wait for it in vain."""
+        young = not self.began_s or time.monotonic() - self.began_s < COMING_UP_S
+        silent = bool(self.image.ports) and not (self.inside and self.inside.listening(False))
+        return young and not self.over and (bool(self.problem) or silent)
+
+    async def _run(self) -> Exit:
+        if self._output is None:
+            await self.wire()
+        self.running = True
+        if self.house.plan.abilities.is_podman:
+            await asyncio.to_thread(self.house.start, self)
+        self.began_s = self.began_s or time.monotonic()
+        self.reached.add("started")
+        checking = self.house.spawn(self._check(self.program.health or HealthCheck()))
+        if self.first is not None:
+            # The engine's own call for this costs a whole processor with Podman 4.3.
+            await until_ended(self.first)
+        checking.cancel()
+        starved = self.groups is not None and self.groups.ran_out_of_memory()
+        self.first, self.groups, self.inside, self.listens = None, None, None, {}
+        self._now("has ended")
+        while (found := (await self._call("GET", "json"))["State"])["Running"]:  # noqa: ASYNC110 - see POLL_S
+            await asyncio.sleep(POLL_S)
+        assert self._output is not None, "it was wired"
+        await asyncio.wait([self._output], timeout=LAST_WORDS_S)
+        self._held.close()
+        self._output, self.running, self.code = None, False, int(found["ExitCode"])
+        if not self.code:
+            self.reached.add("completed")
+        self.house.tell()
+        return self.exit(bool(self.code and (starved or found.get("OOMKilled"))))
+
+    def exit(self, starved: bool = False) -> Exit:
+        """How it ended last. Among several, its last line may be far up in the log."""
+        who, said = "It", ""
+        if len(self.house.containers) > 1:
+            who, said = (
+                f"The container {self.program.name}",
+                f' Its last line: "{self._last_line}".' * bool(self._last_line),
+            )
+        if starved:
+            return Exit(reason="out_of_memory", message=f"{who} needed more memory than it may have.")
+        if self.code in SIGNALS:
+            # Not every engine says that memory ran out.
+            hint = ", as when memory runs out" if self.code - 128 == signal.SIGKILL else ""
+            return Exit(
+                reason="killed",
+                signal=self.code - 128,
+                message=f"{who} was ended by signal {self.code - 128}{hint}.",
+            )
+        message = f"{who} ended with code {self.code}.{said}{_ids_hint(self._last_line)}"
+        return Exit(reason="exited", code=self.code, message=message)
+
+    async def _check(self, check: HealthCheck) -> None:
+        if not check.command:
+            self.reached.add("healthy")
+            self._now("")
+            return
+        self._now("is not healthy yet")
+        # Databases pass their check while they are being set up, without a port. Docker, too, waits one interval.
+        until_s = time.monotonic() + max(check.interval_s, USUAL_PORT_S) * bool(self.image.ports)
+        while time.monotonic() < until_s and not (self.inside and self.inside.listening(False)):  # noqa: ASYNC110 - see POLL_S
+            await asyncio.sleep(POLL_S)
+        failures = 0
+        while True:
+            try:
+                problem, said = await check_by_command(self.house.engine, self.name, check)
+            except EnvironmentFault as error:
+                problem, said = error.message.rstrip("."), ""
+            failures = failures + 1 if problem else 0
+            if not problem:
+                self.reached.add("healthy")
+                self._now("")
+            elif self.problem or failures >= check.failures_max:
+                self._now(f"is not healthy: {problem}" + (f" ({said})" if said else ""))
+            pause_s = max(check.interval_s, CHECK_SOON_S if problem else CHECK_HEALTHY_S)
+            await asyncio.sleep(CHECK_SOON_S if self.problem else pause_s)
+
+    def _now(self, problem: str) -> None:
+        self.problem = problem
+        self.house.tell()
+
+    def usual_ports(self, port: Port) -> list[int]:
+        """Where it is expected to listen, the likeliest first."""
+        said = self.program.env.get("PORT", "")
+        exposed = sorted(
+            self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
+        )
+        return [port.number] if port.number else [int(said)] if said.isdecimal() else exposed
+
+    def find(self, port: Port) -> tuple[str, int] | None:
+        """Where that way in leads now."""
+        if port not in self.listens and self.inside is not None and self.began_s:
+            # What listens only on the loopback may be a database that is being set up, and has no password yet.
+            found = self.inside.listening(port.protocol == "http" or not self.program.networks)
+            usual = self.usual_ports(port)
+            numbers = usual[:1]
+            if not port.number and (not usual or time.monotonic() - self.began_s > USUAL_PORT_S):
+                numbers = [*usual, *sorted(self.inside.listening(False)), *([] if usual else sorted(found))]
+            if number := next((number for number in numbers if number in found), 0):
+                if port.number or number in usual[:1] or not usual:
+                    self.listens[port] = found[number], number
+                return found[number], number
+        return self.listens.get(port)
+
+    def send(self, number: int) -> None:
+        """A signal to its first process."""
+        if self.first is not None and self.first.lives():
+            with suppress(ProcessLookupError):
+                os.kill(self.first.pid, number)
+
+    async def stop(self) -> None:
+        """After those that need it, who get half the grace. The driver kills what is left after the whole."""
+        needing = [one for one in self.house.containers.values() if one.waits_for(self.program.name)]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.house.spec.specification.stop_grace_s / 2):
+                await self.house.until(lambda: not any(one.running for one in needing))
+        if self.running:
+            self.send(plan.stop_signal(self.program))
+            await self.house.until(lambda: not self.running)
+
+
+def _ids_hint(said: str) -> str:
+    alone = Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+    return (
+        f" {NO_IDS}"
+        if alone and any(word in said.lower() for word in ("invalid argument", "not permitted", "unmapped"))
+        else ""
+    )
+
+
+class Household:
+    """All of them. To the escort of its follower, which calls from a thread of its own, it is the `Programs`."""
+
+    def __init__(self, told: plan.Plan, first_id: int) -> None:
+        self.plan, self.spec, self.engine = told, told.spec, Engine(told.engine)
+        self._first_id = first_id
+        self._place = Place(Path(told.place), Path(told.endpoint))
+        self._programs = plan.programs_of(told.spec)
+        self.containers = {program.name: Container(self, program, image) for program, image in self._programs}
+        self.addresses = network.Addresses([program for program, _ in self._programs])
+        self.ports, self._door = plan.ports_of(told.spec), plan.front_door(told.spec)
+        self.front = self.containers[self._door.program] if self._door else None
+        self._in, self._out = network.Passage(), network.Passage()
+        self.ways = [self._out.to(told.spec.group.ways, line) for line in told.way_lines if told.spec.group]
+        self.written_bytes_max = told.written_bytes_max
+        self.ending = asyncio.Event()
+        self._report = plan.Report()
+        self._changed = asyncio.Event()
+        self._doing: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._freezer = processes.Freezer()
+        self._still = threading.Lock()
+        """Held during a cut, and while volumes are filled: half a beginning must not be kept."""
+        self._cutting = False
+        self._escort: Escort | None = None
+
+    # --- its life ----------------------------------------------------------------------------------------
+
+    async def run(self) -> int:
+        """To its end; returns an exit code."""
+        first = self.containers[plan.first_program(self.spec)]
+        self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
+        for number in PASSED_ON:
+            self._loop.add_signal_handler(number, first.send, number)
+        await self.spawn(self._begin())
+        await self.ending.wait()
+        stopping = [self.spawn(one.stop()) for one in self.containers.values()]
+        await asyncio.wait(
+            stopping, timeout=self.spec.specification.stop_grace_s if self._report.exit else None
+        )
+        for doing in self._doing:
+            doing.cancel()
+        for one in self.containers.values():
+            one.send(signal.SIGKILL)
+        await asyncio.gather(*(until_ended(one.first) for one in self.containers.values() if one.first))
+        if self._escort is not None:
+            await asyncio.to_thread(self._escort.end)
+        try:
+            for one in reversed(self.containers.values()):
+                await asyncio.to_thread(self.engine.remove, one.name)
+            self._report.cleared = True
+        except EnvironmentFault as error:
+            complain(f"its containers are removed later: {error.message}")
+        self._report.exit = self._report.exit or first.exit()
+        self.tell()
+        return first.code
+
+    def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Do it beside the rest; if it fails, the replica ends."""
+
+        async def guarded() -> None:
+            try:
+                await work
+            except Exception as error:
+                why = (
+                    error.message
+                    if isinstance(error, EnvironmentFault)
+                    else f"{type(error).__name__}: {error}"
+                )
+                message = f"It cannot be run: {why.rstrip('.')}.{_ids_hint(why)}"
+                self.end(Exit(reason="lost" if self._report.ready else "not_started", message=message))
+
+        doing = asyncio.create_task(guarded())
+        self._doing.add(doing)
+        doing.add_done_callback(self._doing.discard)
+        doing.add_done_callback(lambda _: work.close())
+        return doing
+
+    def end(self, exit: Exit, at_once: bool = False) -> None:
+        """The first reason counts."""
+        if not self.ending.is_set():
+            self._report.exit = exit
+            self.ending.set()
+        for one in self.containers.values() if at_once else ():
+            one.send(signal.SIGKILL)
+
+    async def until(self, holds: Callable[[], bool]) -> None:
+        """Of what `tell` is called for."""
+        while not holds():
+            await self._changed.wait()
+
+    def tell(self) -> None:
+        """Something has changed: wake who waits, and write the report."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+        report, containers = self._report, self.containers.items()
+        report.problem = self._problem()
+        report.firsts = {name: one.first for name, one in containers if one.first}
+        report.freezers = [
+            str(one.groups.freezer) for _, one in containers if one.groups and one.groups.freezer
+        ]
+        try:
+            write_whole(self._place.path / plan.REPORT, msgspec.json.encode(report))
+        except OSError as error:
+            complain(f"cannot note how its containers are: {error}")
+
+    def _problem(self) -> str:
+        for name, one in self.containers.items():
+            if one.problem and one.program.essential:
+                return f"the container {name} {one.problem}"
+        if self._report.ready or not (self.front and self._door) or self.front.find(self._door):
+            return ""
+        usual = " or ".join(map(str, self.front.usual_ports(self._door)))
+        found = self.front.inside.listening(True) if self.front.inside else {}
+        others = ", ".join(f"{address}:{port}" for port, address in sorted(found.items())[:8])
+        where = (f" on port {usual}" if usual else "") + (f", only on {others}" if others else "")
+        return f"nothing in the container {self._door.program} listens{where}"
+
+    async def _begin(self) -> None:
+        network.make_switch(len(self.addresses.networks))
+        if self.spec.kept:
+            self._escort = escort = self._follow(self.spec.specification.keeps or Keeps())
+            while not (self.ending.is_set() or await asyncio.to_thread(escort.until_laid, POLL_S)):
+                if escort.problem:
+                    raise fault("not_started", escort.problem)
+        if self.ending.is_set():
+            return
+        self._report.laid = True
+        self.tell()
+        await asyncio.to_thread(self._make, await self._open_doors())
+        await asyncio.wait(
+            [self.spawn(one.wire()) for one in self.containers.values() if not one.program.network_of]
+        )
+        if not self.ending.is_set():
+            for work in (
+                *(one.live() for one in self.containers.values()),
+                self._until_ready(),
+                self._watch_use(),
+                self._watch_disk(),
+            ):
+                self.spawn(work)
+
+    def _make(self, door: Path | None) -> None:
+        if not self.plan.abilities.is_podman:
+            (one,) = self.containers.values()
+            self.engine.call(
+                "POST",
+                f"/containers/create?name={one.name}",
+                plan.of_docker(self.plan, one.program, one.image, door),
+            )
+            return
+        folders = files.Files(
+            self.spec, self._place.scratch, plan.in_memory(self.spec.replica), self._first_id
+        )
+        more = {}
+        if usual := self.plan.abilities.system_calls:
+            stricter = self._place.scratch / "system-calls.json"
+            stricter.write_bytes(plan.without_namespaces(Path(usual).read_bytes()))
+            more["seccomp_profile_path"] = str(stricter)
+        with self._still:
+            for program, image in self._programs:
+                mounts = folders.mounts(program, self.addresses.files(program))
+                mounts += [files.bind(door, plan.DOOR, read_only=True)] if door else []
+                asked = plan.of_podman(self.plan, program, image, mounts, self._first_id)
+                self.engine.call("POST", f"{LIBPOD}/containers/create", asked | more)
+            folders.seed(self._programs, functools.cache(self.root_of))
+
+    def root_of(self, program: str) -> Path:
+        """Where the root of its container is on this computer. Blocks."""
+        return Path(self.engine.call("POST", f"{LIBPOD}/containers/{self.containers[program].name}/mount"))
+
+    async def _until_ready(self) -> None:
+        while problem := self._problem():
+            if problem != self._report.problem:
+                self.tell()
+            await asyncio.sleep(POLL_S)
+        self._report.ready = not self.ending.is_set()
+        self.tell()
+
+    # --- ways in and out ---------------------------------------------------------------------------------
+
+    async def _open_doors(self) -> Path | None:
+        """Returns the folder in which containers find the group: the agent's own socket is for its owner alone."""
+        ways_in = {
+            socket.socket(fileno=LISTENER): self._at_endpoint,
+            listen_on(self._place.ports): self._at_port,
+        }
+        for listener, serve in ways_in.items():
+            await asyncio.start_unix_server(
+                self._in.bounded(serve), sock=listener, backlog=network.CONNECTIONS_MAX
+            )
+        if self.spec.group is None:
+            return None
+        door = private_folder(self._place.path / "door")
+        folder = os.open(door, os.O_PATH)
+        try:
+            # The whole path may be longer than a socket's can be.
+            listener = listen_on(Path(f"/proc/self/fd/{folder}/{plan.DOOR_SOCKET}"))
+        finally:
+            os.close(folder)
+        # Nobody on the computer comes as far as here; in a container it may be anybody.
+        (door / plan.DOOR_SOCKET).chmod(0o666)
+        door.chmod(0o755)
+        await asyncio.start_unix_server(self._out.to(self.spec.group.socket), sock=listener)
+        return door
+
+    async def _at_endpoint(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._door is not None:
+            await self._lead(self._door, (reader, writer))
+
+    async def _at_port(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (number,) = await reader.readexactly(1)
+        if number < len(self.ports):
+            await self._lead(self.ports[number], (reader, writer))
+
+    async def _lead(self, port: Port, near: network.Streams) -> None:
+        container = self.containers[port.program]
+        inside = container.inside
+        if inside is not None and port.protocol == "udp":
+            await network.join_datagrams(
+                near, await inside.connect(inside.address, port.number, socket.SOCK_DGRAM)
+            )
+        elif inside is not None and (found := container.find(port)):
+            try:
+                far = await inside.connect(*found)
+            except ConnectionRefusedError:
+                container.listens.pop(port, None)
+                raise
+            await network.join(near, await asyncio.open_connection(sock=far))
+
+    # --- what all of them may use ------------------------------------------------------------------------
+
+    async def _watch_use(self) -> None:
+        """The kernel holds each container to the service's limits; their sum is watched here."""
+        bounds = self.spec.specification.limits.bounds
+        while len(self.containers) > 1:
+            await asyncio.sleep(WATCH_S)
+            uses = [one.groups.use() for one in self.containers.values() if one.groups]
+            over = [name for name, bound in bounds.items() if sum(use.get(name, 0) for use in uses) > bound]
+            if "memory_bytes" in over:
+                self.end(
+                    Exit(
+                        reason="out_of_memory",
+                        message="Its containers needed more memory than they may have together.",
+                    ),
+                    at_once=True,
+                )
+            elif over:
+                self.abandon(f"its containers had more than {bounds['processes']} processes together")
+
+    async def _watch_disk(self) -> None:
+        free, measured_s = dict[Path, int](), 0.0
+        while True:
+            await asyncio.sleep(WATCH_S)
+            folders = [self._place.scratch, *(one.written for one in self.containers.values() if one.written)]
+            now = {folder: files.free_bytes(folder) for folder in folders}
+            filling = any(
+                free.get(folder, 0) - room > FILLING_SHARE * self.plan.written_bytes_max
+                for folder, room in now.items()
+            )
+            if filling or time.monotonic() - measured_s > UNMEASURED_S_MAX:
+                if too_much := await asyncio.to_thread(self._written_too_much, folders):
+                    self.abandon(too_much)
+                free, measured_s = now, time.monotonic()
+
+    def _written_too_much(self, folders: Iterable[Path]) -> str:
+        if (
+            files.size_of(folders, self.written_bytes_max) + files.nameless_bytes(self.pids())
+            > self.written_bytes_max
+        ):
+            return f"it wrote more than {self.plan.written_bytes_max >> 20} MiB that are not kept: give it a volume"
+        # The follower says when it keeps too much; this is for what that ignores.
+        bytes_max = (self.spec.specification.keeps or Keeps()).bytes_max + self.plan.written_bytes_max
+        if self.spec.kept and files.size_of([Path(self.spec.kept)], bytes_max) > bytes_max:
+            return f"its volumes have more than {bytes_max >> 20} MiB"
+        return ""
+
+    # --- what it keeps -----------------------------------------------------------------------------------
+
+    def _follow(self, keeps: Keeps) -> Escort:
+        from colla.environments import sandbox
+
+        root = Path(self.spec.kept)
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.chown(root, self._first_id, self._first_id)
+        kept = Kept(
+            root=jail.KEPT,
+            folders=[place_of(folder) for folder in (VOLUMES, *plan.kept_folders(self.spec))],
+            ignore=list(keeps.ignore),
+            bytes_max=keeps.bytes_max,
+            owners=True,
+            filter=(sandbox.filter_program(os.uname().machine) or b"").hex(),
+        )
+        system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_FOLDERS) if Path(name).is_dir())
+        shown = (*system, *sandbox.interpreter_folders(), Path(sandbox.__file__).with_name("bridge"))
+        words = (self._first_id, plan.IDS, root, private_folder(self._place.scratch / "jail"), *shown)
+        before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
+        return Escort(kept, listen_on(self._place.follower).detach(), self, before)
+
+    def _alive(self) -> dict[int, processes.Groups]:
+        both = ((one.first, one.groups) for one in self.containers.values() if one.running)
+        return {first.pid: groups for first, groups in both if first and groups}
+
+    def pids(self) -> list[int]:
+        """All processes of all containers."""
+        found = {first: groups.pids() for first, groups in self._alive().items()}
+        return (
+            [pid for pids in found.values() for pid in pids]
+            if all(found.values())
+            else processes.members(found)
+        )
+
+    def freeze(self, until: float) -> bool:
+        """Hold all containers still, and let none start; whether that succeeded until then (monotonic)."""
+        self._cutting = self._still.acquire(timeout=max(0.0, until - time.monotonic()))
+        while self._cutting and time.monotonic() < until:
+            if self._freezer.still({first: groups.freezer for first, groups in self._alive().items()}):
+                return True
+            time.sleep(0.0005)
+        return False
+
+    def thaw(self) -> None:
+        """Let them go on."""
+        self._freezer.thaw()
+        if self._cutting:
+            self._cutting = False
+            self._still.release()
+
+    def start(self, container: Container) -> None:
+        """Let its program begin, between two cuts: the runtime starts nothing that is frozen. Blocks."""
+        with self._still:
+            self.engine.call("POST", f"/containers/{container.name}/start")
+
+    def abandon(self, why: str) -> None:
+        """End all containers at once; from any thread."""
+        self._loop.call_soon_threadsafe(
+            self.end, Exit(reason="killed", message=f"It was ended, since {why}."), True
+        )
+
+
+async def _run(told: plan.Plan, first_id: int) -> int:
+    return await Household(told, first_id).run()
+
+
+def main() -> int:
+    """Run what the environment says."""
+    path = Path(os.environ.pop(plan.CONFIG_VARIABLE))
+    told = msgspec.json.decode(path.read_bytes(), type=plan.Plan)
+    path.unlink()
+    first_id = plan.FIRST_ID if os.getuid() == 0 else 0
+    try:
+        if not first_id and told.abilities.is_podman:
+            processes.enter_podman(told.engine_variables)
+        elif not first_id:
+            processes.enter_server(told.engine)
+    except OSError as error:
+        complain(f"The containers of this engine cannot be reached ({error}). Podman's can, without root.")
+        return os.EX_UNAVAILABLE
+    return asyncio.run(_run(told, first_id))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

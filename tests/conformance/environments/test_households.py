@@ -1,0 +1,193 @@
+"""Several containers as one replica, on this computer's Podman."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import oci
+import pytest
+import pytest_asyncio
+from container_bench import Bench, own_podman, run_in, shell
+from patience import eventually
+
+from colla.environments.household.plan import in_memory
+from colla.environments.runtime import Place
+from colla.model.service import HealthCheck, Limits, Mount, Port, Program, secret_mark
+
+pytestmark = [
+    pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+SERVE = "hostname > /www/index.html; trap 'echo leaving; exit 0' TERM USR1; httpd -f -p 80 -h /www & wait"
+SHARED = Mount("volume", "/seeded", "shared")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bench]:
+    folder = tmp_path_factory.mktemp("podman")
+    with own_podman(folder):
+        made = Bench(folder)
+        yield made
+        await made.close()
+
+
+def image() -> dict[str, bytes]:
+    """With a folder of somebody's, and a link that would lead out if the runner followed it."""
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as archive:
+        for name, kind in (
+            ("seeded", tarfile.DIRTYPE),
+            ("seeded/first", tarfile.REGTYPE),
+            ("out", tarfile.SYMTYPE),
+        ):
+            about = tarfile.TarInfo(name)
+            about.type, about.mode, about.uid, about.gid = kind, 0o750, 70, 71
+            about.linkname = "/usr/share/containers" if about.issym() else ""
+            archive.addfile(about)
+    return oci.with_layer(oci.image(["/bin/sh", "-c", SERVE], port=80), data.getvalue())
+
+
+async def page(path: Path, first: bytes = b"") -> str:
+    reader, writer = await asyncio.open_unix_connection(path)
+    writer.write(first + b"GET / HTTP/1.0\r\n\r\n")
+    answer = await reader.read()
+    writer.close()
+    return answer.decode().partition("\r\n\r\n")[2].strip()
+
+
+def lines(bench: Bench, place: Place) -> list[str]:
+    return [line.text for line in bench.driver.logs(place, 0)]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def home(bench: Bench) -> tuple[Any, Place]:
+    """Two on one port, one that runs once between them, and one in another network."""
+    password = secret_mark("PASSWORD")
+    mounts = (
+        Mount("volume", "/shared", "shared", read_only=True),
+        Mount("volume", "/out", "linked"),
+        Mount("volume", "/begun", "beside/data", seed="files"),
+        Mount("content", "/etc/app.conf", "files/app.conf", filled=True, mode=0o400, owner=(5, 6)),
+        Mount("tmpfs", "/cache", size_bytes=1 << 20),
+    )
+    check = HealthCheck(command=("wget", "-qO-", "http://localhost"), timeout_s=60.0)
+    migrate = "{ wget -qO- http://database; id -u; pwd; grep CapEff /proc/self/status; } > /seeded/migrated"
+    programs = (
+        Program(
+            "web",
+            after={"migrate": "completed"},
+            mounts=mounts,
+            env={"URL": f"db://{password}@db"},
+            networks=("default", "front"),
+        ),
+        Program(
+            "migrate",
+            entrypoint=shell(migrate),
+            user="70",
+            workdir="/new",
+            mounts=(SHARED,),
+            after={"db": "healthy"},
+            restart="no",
+        ),
+        Program("db", aliases=("database",), health=check, mounts=(SHARED,), stop_signal="SIGUSR1"),
+        Program("proxy", networks=("front",), tty=True),
+    )
+    ports = (Port("web"), Port("db", 80, "tcp"))
+    files = {"files/app.conf": f"password={password}".encode()}
+    return await bench.ready(
+        bench.household(image() | files, *programs, ports=ports, secrets={"PASSWORD": "hush-hush"})
+    )
+
+
+async def test_they_find_each_other_by_name_within_their_networks(home: tuple[Any, Place]) -> None:
+    replica, place = home
+    assert await page(place.endpoint) == "web"
+    assert await page(place.ports, b"\1") == "db"
+    said = await run_in(replica, "web", "wget -qO- http://db http://proxy; nslookup -type=a DB | grep 172.29")
+    assert said.split()[:2] == ["db", "proxy"]
+    trying = f"for to in web db {said.split()[-1]}; do wget -qO- http://$to 2>/dev/null || echo no; done"
+    assert (await run_in(replica, "proxy", trying)).split() == ["web", "no", "no"]
+
+
+async def test_order_volumes_content_and_secrets(home: tuple[Any, Place]) -> None:
+    replica, place = home
+    script = """
+      echo $(cat /shared/migrated); stat -c '%u:%g %a' /shared /shared/first /etc/app.conf
+      touch /shared/x 2>/dev/null || echo read-only; echo $(cat /etc/app.conf) $URL; echo "$PASSWORD"
+      echo out $(ls /out/) begun $(ls /begun); head -c 2000000 /dev/zero 2>/dev/null >/cache/x; stat -c %s /cache/x
+    """
+    assert (await run_in(replica, "web", script)).splitlines() == [
+        "db 70 /new CapEff: 0000000000000000", "70:71 750", "70:71 750", "5:6 400", "read-only",
+        "password=hush-hush db://hush-hush@db", "", "out begun app.conf", str(1 << 20),
+    ]  # fmt: skip
+    assert not [
+        path for path in place.path.rglob("*") if path.is_file() and b"hush-hush" in path.read_bytes()
+    ]
+
+
+async def test_they_stop_in_the_reverse_order_and_leave_nothing(
+    bench: Bench, home: tuple[Any, Place]
+) -> None:
+    replica, place = home
+    await replica.stop("SIGTERM", 60.0)
+    assert (await replica.until_exit()).reason == "stopped"
+    said = lines(bench, place)
+    assert said.index("web | leaving") < said.index("db | leaving") and "proxy | leaving" in said
+    assert bench.driver._engine.containers(place.path.name) == []
+    assert not in_memory(place.path.name).exists()
+
+
+@pytest.mark.slow
+async def test_one_that_fails_is_started_again_and_in_the_end_named(bench: Bench) -> None:
+    """It keeps its root and its address; a third shares the loopback of the first."""
+    flaky = f"test -e /again || {{ touch /again; exit 3; }}; test -e /broken && echo no table && exit 4; {SERVE}; exit 5"
+    programs = (
+        Program("web"),
+        Program("api", command=shell(flaky)),
+        Program("side", command=("sleep", "600"), network_of="web"),
+    )
+    replica, place = await bench.ready(
+        bench.household(image(), *programs, ports=(Port("api"),), stop_grace_s=1.0)
+    )
+    assert (await run_in(replica, "side", "wget -qO- http://api http://localhost")).split() == ["api", "web"]
+    await run_in(replica, "api", "touch /broken; killall httpd")
+    exit = await replica.until_exit()
+    assert (exit.code, exit.message) == (4, 'The container api ended with code 4. Its last line: "no table".')
+    assert "The container api ended with code 3. It is started again." in lines(bench, place)
+
+
+@pytest.mark.slow
+async def test_what_it_waits_for_is_said(bench: Bench) -> None:
+    check = HealthCheck(command=shell("test -e /well || { echo no socket; exit 1; }"), timeout_s=60.0)
+    programs = (Program("db", health=check), Program("web", after={"db": "healthy"}))
+    replica, _ = await bench.launch(bench.household(image(), *programs, ports=(Port("web", 3000),)))
+    sick = "the container db is not healthy: the command that checks it ended with 1 (no socket)"
+    await eventually(lambda: replica.why_not_listening() == sick)
+    await run_in(replica, "db", "touch /well")
+    await eventually(
+        lambda: (
+            replica.why_not_listening()
+            == "nothing in the container web listens on port 3000, only on 172.29.0.3:80"
+        )
+    )
+    replica, _ = await bench.launch(bench.household(image(), Program("web", entrypoint=("nothing",))))
+    exit = await replica.until_exit()
+    assert exit.reason == "not_started" and "web: " in exit.message and '"nothing"' in exit.message
+
+
+@pytest.mark.slow
+async def test_limits_hold_for_all_together(bench: Bench) -> None:
+    if "memory_bytes" not in bench.driver.info.limits_enforced:
+        pytest.skip("this engine does not bound memory here, and says so")
+    taking = shell("head -c 40000000 /dev/zero > /dev/shm/x; sleep 600")
+    programs = (Program(name, command=taking) for name in ("one", "two"))
+    replica, _ = await bench.launch(bench.household(image(), *programs, limits=Limits(0, 64 << 20, 64)))
+    assert (
+        await replica.until_exit()
+    ).message == "Its containers needed more memory than they may have together."

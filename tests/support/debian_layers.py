@@ -1,0 +1,81 @@
+"""Layers of images made of Debian's packages: fetched by apt, unpacked without running their scripts, and kept between runs."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "colla-tests" / "layers"
+BASE = "bash dash coreutils sed grep findutils hostname tar util-linux netbase libssl3 libstdc++6"
+PACKAGES = {
+    "base": BASE,
+    "postgres": "postgresql",
+    "mariadb": "mariadb-server",
+    "redis": "redis-server",
+    "nginx": "nginx",
+    "wordpress": "apache2 libapache2-mod-php php-mysql wordpress wordpress-theme-twentytwentyone",
+    "python": "python3 python3-psycopg2 python3-redis",
+}
+NEEDLESS = re.compile(
+    r"(lib)?perl|.*-perl$|libllvm|libz3|locales|debconf|dpkg|galera|iproute2|passwd|fonts-|gawk|rsync"
+)
+"""What only installing needs, or what is large and not used."""
+LEFT_OUT = (
+    "usr/share/doc",
+    "usr/share/man",
+    "usr/share/info",
+    "usr/share/locale",
+    "usr/lib/*/gconv",
+    "*/bitcode",
+)
+
+
+def problem() -> str:
+    """Why such layers cannot be made here; empty when they can."""
+    if shutil.which("apt-get") is None or not any(Path("/var/lib/apt/lists").glob("*debian*Packages*")):
+        return "apt knows no packages of Debian here"
+    return ""
+
+
+def layer(name: str) -> Path:
+    """The archive with those packages and what they need, but for what the base has."""
+    recipe = repr((BASE, PACKAGES[name], NEEDLESS.pattern, LEFT_OUT))
+    path = CACHE / f"{name}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}.tar"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not path.exists():
+            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+                _make(name, Path(folder)).replace(path)
+    return path
+
+
+def _make(name: str, folder: Path) -> Path:
+    def run(*words: str) -> str:
+        return subprocess.run(words, cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    (CACHE / "status").open("a").close()
+    apt = (
+        "apt-get",
+        "-qq",
+        f"-oDir::State::status={CACHE}/status",
+        f"-oDir::Cache::pkgcache={CACHE}/apt.bin",
+    )
+
+    def needed(packages: str) -> set[str]:
+        plan = run(*apt, "--simulate", "--no-install-recommends", "install", *packages.split())
+        return {one for one in re.findall(r"^Inst (\S+)", plan, re.MULTILINE) if not NEEDLESS.match(one)}
+
+    wanted = needed(PACKAGES[name]) - (set() if name == "base" else needed(BASE))
+    run(*apt, "-oAPT::Sandbox::User=root", "download", *sorted(wanted))
+    for package in folder.glob("*.deb"):
+        run("dpkg-deb", "--extract", package.name, "root")
+    left_out = (f"--exclude=./{path}" for path in LEFT_OUT)
+    run("tar", "--create", "--file=layer.tar", "--owner=0", "--group=0", *left_out, "--directory=root", ".")
+    return folder / "layer.tar"
