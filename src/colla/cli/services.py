@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Mapping
@@ -26,7 +25,16 @@ from colla.cli.command import (
     understood,
     wait_for_replicas,
 )
-from colla.cli.output import Progress, copies_text, count_text, list_text, parse_pairs, short_id, size_text
+from colla.cli.output import (
+    Progress,
+    copies_text,
+    count_text,
+    list_text,
+    parse_pairs,
+    parse_size,
+    short_id,
+    size_text,
+)
 from colla.cli.secret import read_values
 from colla.client.client import Client
 from colla.client.types import (
@@ -41,9 +49,9 @@ from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
 if TYPE_CHECKING:
+    from colla.client.compose.reading import Circumstances
     from colla.client.deploying import DeployPlan, Said
 
-ENGINES = ("podman", "docker")
 REASON_WORDS = {
     "1 replicas": "1 copy",
     "replicas": "copies",
@@ -84,6 +92,13 @@ KeepOption = Annotated[
 WritesOption = Annotated[
     str, typer.Option("--writes", help="consistent (the default from three computers on) or available.")
 ]
+MemoryOption = Annotated[str, typer.Option("--memory", help="How much it may use, as 512M or 2G.")]
+InternetOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--internet/--no-internet", help="It reaches the Internet, and runs only where owners allow that."
+    ),
+]
 DeployedArgument = Annotated[
     Path,
     typer.Argument(help="The folder of the service, a .wasm module, an image archive, or a Compose file."),
@@ -104,6 +119,8 @@ async def deploy(
     who: RunsOnOption = None,
     keep: KeepOption = None,
     writes: WritesOption = "",
+    memory: MemoryOption = "",
+    internet: InternetOption = None,
     inactive: Annotated[
         bool, typer.Option("--inactive", help="Create or change it, but do not activate it.")
     ] = False,
@@ -123,11 +140,10 @@ async def deploy(
 
     A folder with an index.html is a web site; one with a Procfile, an app.py or a package.json with a start command is a
     program; a .wasm file is a WebAssembly module (WASI, answering by CGI); an archive of `podman save` or `docker save`
-    is a container; a Compose file is each of its services. A colla.toml in the folder says the rest: name, environment,
+    is a container; a Compose file, or a folder with one, is one service of several containers. A colla.toml in the folder says the rest: name, environment,
     command, replicas, env, secrets, runs_on, uses, public, domains, limits, health, keeps.
     """
-    from colla.client.compose import is_compose_file
-    from colla.client.deploying import Said, plan_deploy
+    from colla.client.deploying import Said
 
     values = read_values([], None, secrets) if secrets is not None else {}
     said = Said(
@@ -143,14 +159,24 @@ async def deploy(
         runs_on=tuple(who or ()),
         keep=tuple(keep or ()),
         writes=writes,
+        memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
+        internet=internet,
     )
-    wait_s = timeout if wait and not inactive else None
-    if is_compose_file(path):
-        if values:
-            hint = "Deploy it without, then: colla secret set SERVICE --env-file FILE"
-            raise CollaError("bad_option", "A Compose file may have several services.", hint)
-        async with here.client() as client:
-            await _deploy_compose(here, client, path, said, wait_s)
+    await _deploy_path(here, path, said, values, timeout if wait and not inactive else None)
+
+
+async def _deploy_path(
+    here: Here, path: Path, said: Said, values: dict[str, str], wait_s: float | None
+) -> None:
+    from colla.client.compose import find_compose
+    from colla.client.deploying import plan_deploy
+
+    otherwise = said.command or said.environment not in (None, "container")
+    if (file := find_compose(path)) and (file == path or not otherwise):
+        from colla.client.compose.reading import Circumstances
+
+        known = Circumstances(msgspec.structs.replace(said, env=said.env | values), secret=tuple(values))
+        await deploy_compose(here, file, known, wait_s)
         return
     plan = plan_deploy(path, said)
     for text in plan.warnings:
@@ -203,52 +229,14 @@ async def _deploy(
     _say_deployed(here, written, stored, report, None if wait_s is None else time.monotonic() - began)
 
 
-async def _deploy_compose(here: Here, client: Client, path: Path, said: Said, wait_s: float | None) -> None:
-    """Read the file, say what will be different, and deploy its services in their order, with images from the local engine."""
-    import shutil
-    import tempfile
+async def deploy_compose(here: Here, path: Path, known: Circumstances, wait_s: float | None) -> None:
+    """Deploy a Compose file as one household."""
+    from colla.cli.compose import composed
 
-    from colla.client.compose import describe, read_compose
-
-    if said.name or said.environment or said.command or said.health_path or said.replicas:
-        raise CollaError(
-            "bad_option", "A Compose file says name, command, health and copies itself.", "Leave them out."
-        )
-    services = read_compose(path, said)
-    for note in describe(services):
-        here.out.note(note)
-    engine = next((name for name in ENGINES if shutil.which(name)), "")
-    if not engine:
-        raise CollaError(
-            "no_engine",
-            "The images of a Compose file are taken from Podman or Docker here, and neither is installed.",
-        )
-    for service in services:
-        with tempfile.TemporaryDirectory(prefix="colla-image-") as folder:
-            archive = Path(folder) / f"{service.plan.specification.name}.tar"
-            await _save(engine, service.image, archive)
-            await _deploy(here, client, msgspec.structs.replace(service.plan, path=archive), wait_s)
-
-
-async def _save(engine: str, image: str, archive: Path) -> None:
-    process = await asyncio.create_subprocess_exec(
-        *(engine, "save", "-o", str(archive), image),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        _, said = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-    if process.returncode != 0:
-        lines = said.decode(errors="replace").strip().splitlines()
-        raise CollaError(
-            "no_image",
-            f"{engine} cannot give the image {image}: {lines[-1] if lines else process.returncode}.",
-            f"Make it available here: {engine} build -t {image} . (or {engine} pull {image})",
-        )
+    async with here.client() as client, composed(here, client, path, known) as (plan, secrets):
+        # Unless a time is said, as long as its first start may take.
+        wait_s = plan.specification.health.start_period_s if wait_s == WAIT_S else wait_s
+        await _deploy(here, client, plan, wait_s, secrets)
 
 
 async def _tell_group(client: Client, request: DeployRequest, secrets: Mapping[str, str]) -> WrittenAnswer:

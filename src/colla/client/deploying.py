@@ -240,6 +240,8 @@ class Said(msgspec.Struct, frozen=True):
     runs_on: tuple[str, ...] = ()
     keep: tuple[str, ...] = ()
     writes: str = ""
+    memory_bytes: int = 0
+    internet: bool | None = None
 
 
 NOTHING_SAID = Said()
@@ -292,7 +294,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     `bad_replicas`, `not_recognised`, `ambiguous`, `not_supported`, `bad_command`, `bad_health`, `bad_keeps`.
     """
     content = NOTHING if path.is_file() else read_content(path)
-    settings = _read_settings(path) if SETTINGS_NAME in content.top else FolderSettings()
+    settings = _granted(_read_settings(path) if SETTINGS_NAME in content.top else FolderSettings(), said)
     command = _split(said.command) if said.command is not None else _command_of(settings)
     wanted = said.environment or settings.environment
     recognise = _recognise_file if path.is_file() else _recognise
@@ -358,6 +360,17 @@ def _recognise_file(
         return CONTAINER, command, "a container image"
     hint = "Unpack it and give the folder." if name.endswith(".zip") else f"Give its folder: {path.parent}"
     raise CollaError("not_a_folder", f"{path} is a file; a folder is deployed.", hint)
+
+
+def _granted(settings: FolderSettings, said: Said) -> FolderSettings:
+    """With the memory and the way out that the caller says."""
+    limits = msgspec.structs.replace(
+        settings.limits, memory_bytes=said.memory_bytes or settings.limits.memory_bytes
+    )
+    uses = [one for one in settings.uses if one != OUTGOING_USE or said.internet is None]
+    return msgspec.structs.replace(
+        settings, limits=limits, uses=(*uses, *([OUTGOING_USE] if said.internet else ()))
+    )
 
 
 def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:

@@ -124,6 +124,15 @@ def volumes(folder: Path) -> tuple[str, ...]:
     return tuple(sorted(map(str, kept))) if isinstance(kept, dict) else ()
 
 
+def exposed(folder: Path) -> tuple[int, ...]:
+    """The TCP ports at which the unpacked image says that it listens. Raises `CollaError`."""
+    (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
+    config = _configuration(folder, entry).get("config")
+    ports = config.get("ExposedPorts") if isinstance(config, dict) else None
+    numbers = [one.removesuffix("/tcp") for one in ports] if isinstance(ports, dict) else []
+    return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
+
+
 def _configuration(folder: Path, entry: _Saved) -> dict[str, Any]:
     path = folder / entry.config
     try:

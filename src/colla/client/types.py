@@ -309,6 +309,17 @@ class WrittenAnswer(msgspec.Struct, frozen=True):
     created: bool = False
 
 
+class Question(msgspec.Struct, frozen=True):
+    """A variable of a Compose file that a person may choose, or must (`required`); unless `lacking` the file has a `default` for it."""
+
+    name: str
+    required: bool
+    lacking: bool
+    default: str
+    about: str
+    private: bool
+
+
 class DroppedRequest(msgspec.Struct, frozen=True):
     """Deploy what was dropped on the page under this name, or the folder's; `replace` what has it already."""
 

@@ -1,295 +1,329 @@
-"""Compose files: what is kept, what is said, and what is refused by its name."""
+"""Compose files as people write them become one household; what cannot be given is refused in one list."""
 
 from __future__ import annotations
 
+import base64
 import json
+import re
+import textwrap
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import pytest
 
-from colla.client.compose import describe, is_compose_file, read_compose
+from colla.client import engine
+from colla.client.compose import find_compose
+from colla.client.compose.project import Project, read_compose, staged_project
+from colla.client.compose.reading import Circumstances
 from colla.client.deploying import Said
-from colla.client.images import AddedFile
 from colla.model.errors import CollaError
+from colla.model.service import VOLUMES, HealthCheck, Port, Program, with_secrets
 
-SHOP = """
+Read = Callable[..., Project]
+BLOG = """
 services:
-  shop:
-    image: localhost/shop:1
-    command: serve --port 8000
+  blog:
+    image: blog:6
+    depends_on: {db: {condition: service_healthy}}
     environment:
-      COLOUR: green
-      DEBUG: false
-    ports: ["80:8000"]
-    restart: always
-    depends_on: [stock]
-    stop_grace_period: 1m30s
-    healthcheck:
-      test: ["CMD", "curl", "-f", "http://localhost:8000/healthy"]
-      start_period: 20s
-    deploy:
-      replicas: 3
-      resources:
-        limits: {cpus: "0.50", memory: 256M, pids: 20}
-    x-colla: {uses: [stock], used_by: [till], raw: true, public: true, domains: [shop.example.org]}
-  stock:
-    image: localhost/stock:1
-    environment: [LEVEL=2, "TEXT=a=b"]
+      - SERVICE_FQDN_BLOG_2368
+      - URL=$SERVICE_FQDN_BLOG/home
+      - SITE_DOMAIN=$SERVICE_FQDN_BLOG
+      - DB=postgres://$SERVICE_USER_DB:${SERVICE_PASSWORD_DB}@db/${NAME:-blog}
+      - KEY=$SERVICE_REALBASE64_KEY
+  db:
+    image: postgres:16
+    environment: {POSTGRES_USER: $SERVICE_USER_DB, POSTGRES_PASSWORD: $SERVICE_PASSWORD_DB, POSTGRES_DB: $NAME}
+    healthcheck: {test: "pg_isready -U ${POSTGRES_USER} $$X", interval: 1m30s}
+    volumes: ["rows:/var/lib/postgresql/data/"]
 """
 
 
-def write(folder: Path, text: str) -> Path:
-    path = folder / "compose.yaml"
-    path.write_text(text)
-    return path
+@pytest.fixture
+def read(tmp_path: Path) -> Read:
+    def reading(
+        text: str, files: dict[str, str] | None = None, after: Project | None = None, **known: Any
+    ) -> Project:
+        for name, content in {"compose.yaml": textwrap.dedent(text), **(files or {})}.items():
+            (path := tmp_path / "shop" / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(content)
+        if after is not None:
+            known = {"before": after.plan.specification, "held": after.secrets} | known
+        return read_compose(tmp_path / "shop" / "compose.yaml", Circumstances(**known))
+
+    return reading
 
 
-def refusal(folder: Path, text: str) -> CollaError:
-    with pytest.raises(CollaError) as raised:
-        read_compose(write(folder, text))
-    return raised.value
+def one(keys: str) -> str:
+    return f"services: {{web: {{image: web, {keys}}}}}\n"
 
 
-def service(more: str) -> str:
-    return f"services:\n  web:\n    image: i\n    {more}\n"
+def programs(project: Project) -> tuple[Program, ...]:
+    return project.plan.specification.programs
 
 
-def test_what_is_kept(tmp_path: Path) -> None:
-    stock, shop = read_compose(write(tmp_path, SHOP))
-    assert (stock.plan.specification.name, shop.plan.specification.name) == ("stock", "shop"), (
-        "those needed come first"
+def told(project: Project, at: int = 0) -> dict[str, str]:
+    return {name: with_secrets(value, project.secrets) for name, value in programs(project)[at].env.items()}
+
+
+def public(project: Project) -> str:
+    """All that every member can read."""
+    return msgspec.json.encode(project.plan.specification).decode() + repr(project.files)
+
+
+def test_a_file_is_one_household_that_keeps_its_volumes(read: Read) -> None:
+    project = read(BLOG)
+    said, (blog, db) = project.plan.specification, programs(project)
+    assert (said.name, said.keeps.folders, said.ports) == ("shop", (VOLUMES,), (Port("blog", 2368),))
+    assert blog.after == {"db": "healthy"}
+    assert [(m.kind, m.source, m.target) for m in db.mounts] == [
+        ("volume", "rows", "/var/lib/postgresql/data")
+    ]
+    assert db.health.command == ("/bin/sh", "-c", "pg_isready -U {{secret:SERVICE_USER_DB}} $X")
+    assert (db.health.interval_s, db.health.timeout_s) == (90, 30)
+
+
+def test_passwords_are_generated_once_equal_everywhere_and_secret(read: Read) -> None:
+    first = read(BLOG)
+    assert told(first)["DB"] == "postgres://{POSTGRES_USER}:{POSTGRES_PASSWORD}@db/{POSTGRES_DB}".format(
+        **told(first, 1)
     )
-    assert (stock.image, shop.image) == ("localhost/stock:1", "localhost/shop:1")
-    request, limits = shop.plan.specification, shop.plan.specification.limits
-    assert request.environment == "container"
-    assert request.command == ("serve", "--port", "8000")
-    assert request.env == {"COLOUR": "green", "DEBUG": "false", "PORT": "8000"}
-    assert shop.plan.replicas == 3
-    assert (limits.cpus, limits.memory_bytes, limits.processes) == (0.5, 256 << 20, 20)
-    assert (request.health.path, request.health.start_period_s) == ("/healthy", 20.0)
-    assert request.stop_grace_s == 90.0
-    assert (request.used_by, request.raw) == (("till",), True)
-    assert (request.uses, request.public, request.domains) == (("stock",), True, ("shop.example.org",))
-    assert stock.plan.specification.env == {"LEVEL": "2", "TEXT": "a=b"}
-    assert not stock.plan.replicas_said
+    assert len(base64.b64decode(told(first)["KEY"])) == 32
+    assert not any(value in public(first) for value in first.secrets.values())
+    assert sorted(first.secrets) == list(first.plan.specification.secrets)
+    assert read(BLOG).secrets != first.secrets
+    for held in (first.secrets, dict.fromkeys(first.secrets)):
+        again = read(BLOG, after=first, held=held, gateway_port=9)
+        assert (again.secrets, again.plan.specification) == ({}, first.plan.specification)
 
 
-def test_what_is_different_is_said(tmp_path: Path) -> None:
-    notes = "\n".join(describe(read_compose(write(tmp_path, SHOP))))
-    for key in ("shop.restart", "shop.ports", "shop.healthcheck"):
-        assert key in notes
+def test_the_program_is_told_its_home(read: Read) -> None:
+    assert told(read(BLOG))["URL"] == "http://shop.localhost:8642/home"
+    named = read(BLOG, said=Said(domains=("example.org",)))
+    assert (named.plan.specification.home, told(named)["SITE_DOMAIN"]) == (
+        "https://example.org",
+        "example.org",
+    )
+    newer = told(read(one("environment: [SERVICE_URL_WEB_80, A=$SERVICE_URL_WEB, B=$SERVICE_FQDN_WEB]")))
+    assert (newer["A"], newer["B"]) == ("http://shop.localhost:8642", "shop.localhost:8642")
+    own = read(one("ports: ['8080:2368'], environment: {url: 'http://localhost:8080'}"))
+    assert own.plan.specification.home == "http://localhost:8080"
 
 
-def test_what_the_caller_says(tmp_path: Path) -> None:
-    (_, shop) = read_compose(write(tmp_path, SHOP), Said(activate=False, env={"COLOUR": "red"}, public=False))
-    assert not shop.plan.activate
-    assert shop.plan.specification.env["COLOUR"] == "red"
-    assert not shop.plan.specification.public
+def test_a_dotenv_is_kept_and_its_passwords_stay(read: Read, tmp_path: Path) -> None:
+    text = "services: {web: {image: 'web:${TAG}', environment: [DB_PASS, ZONE, PORT]}}"
+    first = read(text, {".env": "TAG=3\nDB_PASS=tulip\nZONE=Oslo\nPORT=81"})
+    assert told(first) == {"DB_PASS": "tulip", "ZONE": "Oslo", "PORT": "81"} and "tulip" not in public(first)
+    changed = read(text, {".env": "DB_PASS=rose\nZONE=Rome"}, after=first)
+    assert changed.secrets == {"ZONE": "Rome"} and "DB_PASS stays" in changed.plan.warnings[0]
+    assert changed.images["images/0"].name == "web:3"
+    assert read(text, after=first, said=Said(env={"DB_PASS": "rose"})).secrets["DB_PASS"] == "rose"
 
 
-@pytest.mark.parametrize(
-    ("more", "named"),
-    [
-        ("volumes: [data:/data]", "web.volumes: a copy keeps nothing"),
-        ("networks: [inner]", "web.networks"),
-        ("privileged: true", "web.privileged: colla has nothing like it"),
-        ("secrets: [1st]", "web.secrets"),
-        ("env_file: .env", "web.env_file"),
-        ("environment: [HOME]", "web.environment.HOME"),
-        ("ports: ['1:2', '3:4']", "answers on one port"),
-        ("ports: ['53:53/udp']", "is not one TCP port"),
-        ("ports: ['8000-8010:8000-8010']", "is not one TCP port"),
-        ("healthcheck: {test: [pg_isready]}", "web.healthcheck.test"),
-        ("healthcheck: {interval: 5s}", "web.healthcheck.test"),
-        ("healthcheck: {test: pg_isready, retries: 0}", "web.healthcheck.retries"),
-        ("healthcheck: {test: pg_isready, interval: often}", "web.healthcheck.interval"),
-        ("deploy: {mode: global}", "web.deploy.mode"),
-        ("deploy: {replicas: 0}", "web.deploy.replicas"),
-        ("deploy: {resources: {limits: {memory: lots}}}", "no amount of memory"),
-        ("stop_grace_period: soon", "is no time"),
-        ("ports: [{target: 53, protocol: udp}]", "is not one TCP port"),
-        ("healthcheck: {test: a, on_failure: kill}", "web.healthcheck.on_failure: colla has nothing like it"),
-        ("deploy: {gpus: 1}", "web.deploy.gpus: colla has nothing like it"),
-        ("deploy: {resources: {limits: {disk: 1G}}}", "web.deploy.resources.limits.disk"),
-        ("deploy: {resources: {reservations: {devices: []}}}", "web.deploy.resources.reservations.devices"),
-        ("x-colla: {use: [stock]}", "web.x-colla.use: colla has nothing like it"),
-        ("command: serve $FOLDER", "web.command: $FOLDER has no value here"),
-        ("environment: {A: '${A:?say it}'}", "web.environment.A: ${A:?say it} has no value here"),
-        ("labels: ['a=${A:-${B:-c}}']", "web.labels: a variable within a variable"),
-        ("configs: [page]", "web.configs: no config is called 'page'"),
-        ("x-colla: {uses: stock}", "web.x-colla.uses: it is a list"),
-        ("x-colla: {uses: [Stock!]}", "web.x-colla.uses: 'Stock!' is no service"),
-        ("x-colla: {public: 'no'}", "web.x-colla.public: it is true or false"),
-        ("x-colla: {labels: [gpu]}", "web.x-colla.labels: it has names and values"),
-        ("x-colla: public", "web.x-colla: it has names and values"),
-        ('command: "serve \'a"', "web.command: No closing quotation"),
-        ("command: 3", "web.command: it has another form"),
-        ("ports: 80", "web.ports: it has another form"),
-        ("environment: a", "web.environment: it has another form"),
-        ("healthcheck: a", "web.healthcheck: it has names and values"),
-        ("deploy: 3", "web.deploy: it has names and values"),
-        ("deploy: {resources: {limits: 3}}", "web.deploy.resources.limits: it has names and values"),
-        ("cpus: [1]", "web.deploy.resources: "),
-    ],
-)
-def test_what_is_refused_by_name(tmp_path: Path, more: str, named: str) -> None:
-    error = refusal(tmp_path, service(more))
-    assert error.code == "compose_unsupported"
-    assert named in error.message
+def test_env_files_are_read_as_compose_does_and_kept_apart(read: Read) -> None:
+    text = "services: {a: {image: a, env_file: a.env}, b: {image: b, env_file: [b.env, {path: no, required: false}]}}"
+    lines = "# no\nexport A=1 # no\nB='$A #'\nC=\"$A\\n\\$\ntwo\"\nD=a#b\nE=\nF= # no\n"
+    project = read(text, {"a.env": lines, "b.env": "A=2"})
+    assert told(project) == {"A": "1", "B": "$A #", "C": "1\n$\ntwo", "D": "a#b", "E": "", "F": ""}
+    assert told(project, 1) == {"A": "2"}
+    many = read(one("env_file: .env"), {".env": "".join(f"V{n}=x\n" for n in range(99)) + "TOKEN=tulip"})
+    assert many.secrets == {"TOKEN": "tulip"} and len(told(many)) == 100 and many.plan.warnings
 
 
 @pytest.mark.parametrize(
-    ("test", "path", "command"),
+    ("said", "meant"),
     [
-        ("pg_isready -U $$POSTGRES_USER", "", ("/bin/sh", "-c", "pg_isready -U $POSTGRES_USER")),
-        ("[CMD-SHELL, 'a || exit 1']", "", ("/bin/sh", "-c", "a || exit 1")),
-        ("[CMD, pg_isready, -q]", "", ("pg_isready", "-q")),
-        ("[NONE]", "", ()),
-        ("[CMD, wget, -qO-, 'http://127.0.0.1:80/up?x=1']", "/up?x=1", ()),
-        ("curl -f http://localhost || exit 1", "/", ()),
-        # What asks for something else, or in another way, is run as it stands.
-        ("curl -f http://localhost:9090/", "", ("/bin/sh", "-c", "curl -f http://localhost:9090/")),
-        ("[CMD, curl, -XPOST, 'http://localhost/up']", "", ("curl", "-XPOST", "http://localhost/up")),
-        ("curl http://localhost/ && a", "", ("/bin/sh", "-c", "curl http://localhost/ && a")),
-        ("[CMD, curl, 'https://localhost/']", "", ("curl", "https://localhost/")),
+        ("${N:-${SET:-x}}", "v"),
+        ("${EMPTY-x}|${EMPTY:-x}", "|x"),
+        ("${SET:+x}${N+y}", "x"),
+        ("$$SET $ $1", "$SET $ $1"),
+        ("${N:-{a}}", "{a}"),
+        ("$PATH", ""),
     ],
 )
-def test_what_checks_health(tmp_path: Path, test: str, path: str, command: tuple[str, ...]) -> None:
-    (web,) = read_compose(
-        write(
-            tmp_path,
-            service(
-                f"healthcheck: {{test: {json.dumps(test) if test[0] != '[' else test}}}\n    expose: [80]"
-            ),
+def test_variables(read: Read, said: str, meant: str) -> None:
+    assert told(read(one(f"environment: {{X: '{said}'}}"), {".env": "SET=v\nEMPTY="})) == {"X": meant}
+
+
+def test_what_has_no_value_is_generated_or_asked_for(read: Read) -> None:
+    text = """services:
+      web: {image: 'web:$TAG', environment: [P=$DB_PASSWORD, SMTP_PASSWORD, 'L=${LICENCE:?from the shop}']}
+      db: {image: mariadb, environment: [P=$DB_PASSWORD]}"""
+    project = read(text)
+    assert project.generated == ("DB_PASSWORD",) and "SMTP_PASSWORD" not in told(project)
+    with pytest.raises(CollaError, match=r"- TAG.*\n- LICENCE: from the shop"):
+        project.check_answered()
+    answered = read(text, said=Said(env={"TAG": "1", "LICENCE": "x", "MORE": "y"}))
+    assert told(answered)["MORE"] == "y" and "MORE" not in told(answered, 1)
+    assert programs(read(text, after=answered)) == programs(answered)
+
+
+def test_scalars_are_what_they_look_like(read: Read) -> None:
+    project = read(one("restart: no, ports: [22:22], environment: {A: 3.10, B: no, C: True, D: 010}"))
+    assert told(project) == {"A": "3.10", "B": "no", "C": "true", "D": "010"}
+    assert programs(project)[0].restart == "no"
+    assert project.plan.specification.ports == (Port("web", 22, "tcp"),) and project.plan.specification.raw
+
+
+@pytest.mark.parametrize(
+    ("keys", "field", "value"),
+    [
+        ("entrypoint: ''", "entrypoint", ()),
+        ("command: sh -c 'a b'", "command", ("sh", "-c", "a b")),
+        ("user: 1000", "user", "1000"),
+        ("working_dir: /w", "workdir", "/w"),
+        ("container_name: c, networks: {n: {aliases: [a]}}", "aliases", ("c", "a")),
+        ("network_mode: none", "networks", ()),
+        (
+            "extra_hosts: ['a:10.0.0.1', 'b=[::1]', 'c:host-gateway']",
+            "extra_hosts",
+            {"a": "10.0.0.1", "b": "::1"},
+        ),
+        ("healthcheck: {disable: true}", "health", HealthCheck()),
+        ("cap_drop: [ALL], cap_add: [chown], privileged: false", "capabilities", ("CHOWN",)),
+        ("shm_size: 1gb", "shm_bytes", 1 << 30),
+    ],
+)
+def test_keys(read: Read, keys: str, field: str, value: object) -> None:
+    assert getattr(programs(read(one(keys)))[0], field) == value
+
+
+def test_the_name_leads_to_what_people_open(read: Read) -> None:
+    text = """services:
+      db: {image: postgres, ports: ['127.0.0.1:5433:5432']}
+      tool: {image: adminer, ports: ['8081:8080']}
+      cache: {image: redis, expose: [6379]}
+      app: {image: app, ports: ['7-8:17-18/udp', {target: 4000, published: 81}]}"""
+    assert read(text).plan.specification.ports == (
+        Port("app", 4000, "http", 81), Port("tool", 8080, "http", 8081), Port("db", 5432, "tcp", 5433),
+        Port("app", 17, "udp", 7), Port("app", 18, "udp", 8),
+    )  # fmt: skip
+    assert read(text + "\nx-colla: {port: 'tool:8080'}").plan.specification.ports[0].program == "tool"
+
+
+def test_overrides_includes_extends_anchors_and_profiles(read: Read) -> None:
+    text = """
+    include: [more/compose.yaml]
+    x-all: &all {user: me, image: other}
+    services:
+      web: {image: web, <<: *all, extends: {file: more/base.yaml, service: base}, ports: [80], command: [a], volumes: ['a:/d']}
+      debug: {image: debug, profiles: [debug]}
+    """
+    files = {
+        "more/compose.yaml": "services: {db: {image: db, volumes: ['./data:/data']}}",
+        "more/base.yaml": "services: {base: {environment: [A=1, B=1]}}",
+        "compose.override.yaml": "services: {web: {ports: !override [81], command: [b], environment: {B: 2}, volumes: ['b:/d']}}",
+    }
+    project = read(text, files)
+    db, web = programs(project)
+    assert (web.user, web.command, web.env) == ("me", ("b",), {"A": "1", "B": "2"})
+    assert project.images[web.folder].name == "web" and project.kept == ("./more/data", "b") and db.mounts
+    assert project.plan.specification.ports == (Port("web", 81),)
+    assert len(programs(read(text, said=Said(env={"COMPOSE_PROFILES": "debug"})))) == 3
+
+
+def test_what_lies_beside_the_file_is_content_or_the_beginning_of_data(read: Read) -> None:
+    text = one(
+        "tmpfs: '/t:size=1m', volumes: ['./a.conf:/a.conf:ro', './src:/app', './data:/d', './new:/n', '/srv/x:/x', /anon]"
+    )
+    first = read(text, {"a.conf": "a", "src/app.py": "", "data/rows": "1"})
+    kinds = {m.target: m.kind + "+seed" * bool(m.seed) for m in programs(first)[0].mounts}
+    assert kinds == {
+        "/a.conf": "content",
+        "/app": "content",
+        "/d": "volume+seed",
+        "/t": "tmpfs",
+    } | dict.fromkeys(("/n", "/x", "/anon"), "volume")
+    assert "./new" in read(text, {"new/app.py": ""}, after=first).kept, "what was kept stays kept"
+    assert "./src" in read(text, said=Said(keep=("./src",))).kept
+
+
+def test_images_are_staged_once_and_nothing_private_with_them(
+    read: Read, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    built = []
+
+    def build(context: Path, folder: Path, say: object, *more: object) -> None:
+        built.append(more[1:3])
+        folder.mkdir(parents=True)
+        (folder / "manifest.json").write_text('[{"Config": "c", "Layers": []}]')
+        (folder / "c").write_text(
+            json.dumps({"config": {"Volumes": {"/v": {}}, "ExposedPorts": {"22/tcp": {}, "90/tcp": {}}}})
         )
-    )
-    assert (web.plan.specification.health.path, web.plan.specification.health.command) == (path, command)
+
+    monkeypatch.setattr(engine, "build_image", build)
+    text = """
+    services:
+      worker: {image: mine}
+      app: {image: mine, build: {args: [A=1], target: t}, volumes: ['.:/code'], secrets: [pw]}
+    secrets: {pw: {file: pw.txt}}
+    """
+    project = read(text, {"Dockerfile": "", "pw.txt": "tulip", ".env": "X=tulip"})
+    with staged_project(project, print) as plan:
+        assert not any("tulip" in path.read_text() for path in plan.path.rglob("*") if path.is_file())
+        secret = plan.specification.programs[1].mounts[1]
+        assert (secret.target, secret.filled) == ("/run/secrets/pw", True)
+        assert with_secrets((plan.path / secret.source).read_text(), project.secrets) == "tulip"
+    assert built == [({"A": "1"}, "t")]
+    assert plan.specification.keeps and plan.specification.ports == (Port("app", 90),)
 
 
-def test_how_often_health_is_checked(tmp_path: Path) -> None:
-    numbers = "interval: 1m30s, timeout: 500ms, retries: 5, start_period: 40s"
-    (web,) = read_compose(write(tmp_path, service(f"healthcheck: {{test: a, {numbers}}}")))
-    health = web.plan.specification.health
-    assert (health.interval_s, health.timeout_s) == (90.0, 0.5)
-    assert (health.failures_max, health.start_period_s) == (5, 40.0)
-    (web,) = read_compose(write(tmp_path, service("healthcheck: {disable: true, test: a}")))
-    assert (web.plan.specification.health.path, web.plan.specification.health.command) == ("", ())
-
-
-def test_secrets_become_variables(tmp_path: Path) -> None:
-    text = service(
-        "secrets: [key, {source: mail-password, target: mail}]\n    environment: {MAIL_FILE: /run/secrets/mail, A: b}"
-    )
-    (web,) = read_compose(write(tmp_path, text + "secrets:\n  key: {file: key.txt}\n"))
-    assert web.plan.specification.secrets == ("KEY", "MAIL")
-    assert web.plan.specification.env == {"A": "b"}
-    assert any("colla secret set web MAIL" in note for note in web.notes)
-
-
-def test_variables_have_their_defaults_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TAG", "mine")
-    text = "services:\n  web: {image: 'shop:${TAG:-1}', command: 'pay ${COST-5}$$', environment: {A: '${A:-}'}}\n"
-    (web,) = read_compose(write(tmp_path, text + "x-other: {a: $NOT}\n"))
-    assert (web.image, web.plan.specification.command, web.plan.specification.env) == (
-        "shop:1",
-        ("pay", "5$"),
-        {"A": ""},
-    )
-    assert "web.image: ${TAG:-1} is '1': nothing is taken from your shell or an .env" in web.notes
-
-
-def test_what_others_are_needed_for(tmp_path: Path) -> None:
-    jobs = "services:\n  web: {image: i, depends_on: {db: {condition: CONDITION}, log: {required: false}}}\n  db: {image: d}\n"
-    db, web = read_compose(write(tmp_path, jobs.replace("CONDITION", "service_healthy")))
-    assert db.plan.specification.name == "db"
-    assert any(note.startswith("web.depends_on: ") for note in web.notes)
-    message = refusal(tmp_path, jobs.replace("CONDITION", "service_completed_successfully")).message
-    assert "web.depends_on.db: a service runs on and on" in message
-
-
-def test_what_stands_at_the_top_is_said(tmp_path: Path) -> None:
-    text = service("restart: always") + "networks: {inner: }\nvolumes: {data: }\nversion: '3'\n"
-    notes = list(describe(read_compose(write(tmp_path, text))))
-    assert [note.partition(":")[0] for note in notes] == ["networks", "volumes", "version", "web.restart"]
-
-
-CONFIGS = """
-configs:
-  page: {file: page.html}
-  settings: {content: "colour=${COLOUR:-red}"}
-"""
-
-
-def test_configs_become_files_of_the_image(tmp_path: Path) -> None:
-    (tmp_path / "page.html").write_bytes(b"hello")
-    detailed = "{source: settings, target: /etc/shop.conf, mode: 0640, uid: '103', gid: '104'}"
-    (web,) = read_compose(write(tmp_path, service(f"configs: [page, {detailed}]") + CONFIGS))
-    assert web.plan.files == (
-        AddedFile("/page", b"hello", 0o444),
-        AddedFile("/etc/shop.conf", b"colour=red", 0o640, 103, 104),
-    )
-    assert any(note.startswith("web.configs: ") and "every member" in note for note in web.notes)
+def test_all_that_is_refused_stands_in_one_list(read: Read) -> None:
+    with pytest.raises(CollaError) as raised:
+        read(
+            one(
+                "privileged: true, devices: [/dev/dri], network_mode: host, volumes: ['/var/run/docker.sock:/s'], colour: red"
+            )
+        )
+    assert sorted(re.findall(r"\n- web\.(\w+): ", raised.value.message)) == [
+        "colour",
+        "devices",
+        "network_mode",
+        "privileged",
+        "volumes",
+    ]
 
 
 @pytest.mark.parametrize(
-    ("use", "declared", "why"),
+    "text",
     [
-        ("c", "{file: missing.txt}", "cannot be read"),
-        ("c", "{external: true}", "nothing like 'external'"),
-        ("c", "{environment: SETTINGS}", "nothing like 'environment'"),
-        ("c", "{name: c}", "neither `file` nor `content`"),
-        ("{source: c, target: settings}", "{content: a}", "no whole path"),
-        ("{source: c, target: /etc/../../settings}", "{content: a}", "no whole path"),
-        ("{source: c, target: /run/settings}", "{content: a}", "would not be seen"),
-        ("{source: c, mode: rw}", "{content: a}", "'rw' is no mode"),
-        ("{source: c, uid: 70000}", "{content: a}", "70000 is no uid"),
+        one("env_file: ../own"), one("volumes: ['../own:/o']"), one("extends: {file: ../own, service: a}"), "include: [../own]",
+        one("configs: [c]") + "configs: {c: {file: /etc/passwd}}", one("secrets: [c]") + "secrets: {c: {file: ../own}}", one("build: .."),
     ],
-)
-def test_configs_that_cannot_be_given(tmp_path: Path, use: str, declared: str, why: str) -> None:
-    error = refusal(tmp_path, service(f"configs: [{use}]") + f"configs:\n  c: {declared}\n")
-    assert "web.configs: " in error.message
-    assert why in error.message
-
-
-def test_configs_are_small(tmp_path: Path) -> None:
-    (tmp_path / "large").write_bytes(bytes(700 << 10))
-    text = service("configs: [a, b]") + "configs:\n  a: {file: large}\n  b: {file: large}\n"
-    assert "1 MiB" in refusal(tmp_path, text).message
-
-
-def test_everything_refused_is_named_at_once(tmp_path: Path) -> None:
-    text = service("volumes: [a:/a]\n    devices: [/dev/x]") + "include: [other.yaml]\n"
-    message = refusal(tmp_path, text).message
-    assert all(word in message for word in ("web.volumes", "web.devices", "include"))
-
-
-def test_an_image_has_to_be_there(tmp_path: Path) -> None:
-    assert "web.image: it is missing" in refusal(tmp_path, "services:\n  web: {command: x}\n").message
-    assert "build the image first" in refusal(tmp_path, "services:\n  web: {build: .}\n").message
-    (web,) = read_compose(write(tmp_path, "services:\n  web: {build: ., image: here}\n"))
-    assert web.image == "here"
+)  # fmt: skip
+def test_a_file_of_others_reads_nothing_of_this_computer(read: Read, tmp_path: Path, text: str) -> None:
+    with pytest.raises(CollaError, match="not among the files that came with it"):
+        read(text, {"../own": "A=1"}, within=tmp_path / "shop")
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    "text",
     [
-        ("services: [", "line 1"),
-        ("- a", "no `services`"),
-        ("services: {}", "1 to 64"),
-        ("services:\n  web:\n", "has no content"),
-        ("services:\n  a: {image: i, depends_on: [b]}\n  b: {image: i, depends_on: [a]}\n", "circle"),
-        ("services:\n  a: {image: i, depends_on: [c]}\n", "no service is called c"),
-        ("services:\n  a: {image: i, labels: &x [*x]}\n", "too much"),
-        ("services: {a: {image: i}}\nconfigs: [c]\n", "has to name things"),
+        "", "[", "services: [a]", "services: {a: 1}", "include: [compose.yaml]", "services: &a {a: *a}", one("extends: web"),
+        one("depends_on: [web]"), one("depends_on: [no]"), one("command: '${A'"), one("ports: ['1-9999']"), one("hostname: a b"),
     ],
-)
-def test_files_that_are_not_right(tmp_path: Path, text: str, why: str) -> None:
-    error = refusal(tmp_path, text)
-    assert error.code == "bad_compose"
-    assert why in error.message
+)  # fmt: skip
+def test_what_is_no_compose_file_is_told_so(read: Read, text: str) -> None:
+    with pytest.raises(CollaError):
+        read(text)
 
 
-def test_which_files_are_read(tmp_path: Path) -> None:
-    assert is_compose_file(write(tmp_path, SHOP))
-    assert not is_compose_file(tmp_path)
-    assert not is_compose_file(tmp_path / "none.yaml")
+@pytest.mark.parametrize("value", ["~", "x", "[x]", "[[x]]", "{x: y}", "{x: [y]}", "[{x: y}]", "{x: {y: z}}"])
+def test_no_form_of_any_key_is_a_fault_of_the_reader(read: Read, value: str) -> None:
+    keys = "build command configs depends_on deploy env_file environment extends extra_hosts healthcheck labels links networks ports"
+    keys += " profiles secrets sysctls tmpfs ulimits volumes volumes_from x-colla include name"
+    for key in keys.split():
+        for text in (one(f"{key}: {value}"), one("volumes: ['x:/x'], secrets: [x]") + f"{key}: {value}"):
+            try:
+                read(text)
+            except CollaError as error:
+                assert error.code in ("bad_compose", "compose_unsupported")
+
+
+def test_a_folder_means_its_compose_file_unless_it_says_otherwise(tmp_path: Path) -> None:
+    (tmp_path / "docker-compose.yml").touch()
+    assert find_compose(tmp_path) == tmp_path / "docker-compose.yml"
+    (tmp_path / "colla.toml").touch()
+    assert find_compose(tmp_path) is None

@@ -1,0 +1,92 @@
+"""A Compose file on its way through a command: what the group holds of it, what the person is asked, what is said."""
+
+from __future__ import annotations
+
+import getpass
+import sys
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from colla.cli.command import Here
+from colla.cli.output import list_text, size_text
+from colla.client.client import Client
+from colla.client.compose.project import Project, project_name, read_compose, room_bytes, staged_project
+from colla.client.compose.reading import Circumstances
+from colla.client.deploying import DeployPlan
+from colla.client.types import Question
+from colla.model.errors import CollaError
+
+ASKED_MAX = 8
+"""Where more variables than these may stay empty, they are options, and nobody is asked for each."""
+
+
+@asynccontextmanager
+async def composed(
+    here: Here, client: Client, path: Path, known: Circumstances
+) -> AsyncIterator[tuple[DeployPlan, dict[str, str]]]:
+    """The plan with its images, and the secrets to be set with it. Raises `CollaError` as `read_compose` and `staged_project`."""
+    if known.said.command or known.said.environment not in (None, "container"):
+        text = "A Compose file says itself what is run, and how."
+        raise CollaError("bad_option", text, "Leave --command and --environment out.")
+    known = await _with_group(client, project_name(path, known), known)
+    project = read_compose(path, known)
+    while here.out.can_ask and (answers := {one.name: _ask(here, one) for one in _to_ask(project, known)}):
+        known = replace(known, said=replace(known.said, env=known.said.env | answers))
+        project = read_compose(path, known)
+    project.check_answered()
+    _describe(here, project)
+    with ExitStack() as staging:
+        with here.out.progress(f"{project.plan.specification.name}: getting its images") as progress:
+            plan = staging.enter_context(staged_project(project, progress.update))
+        for text in plan.warnings:
+            here.out.warn(text)
+        yield replace(plan, warnings=()), project.secrets
+
+
+async def _with_group(client: Client, name: str, known: Circumstances) -> Circumstances:
+    port = int((await client.node()).gateway.rpartition(":")[2])
+    known = replace(known, gateway_port=port, room_bytes=room_bytes(await client.computers()))
+    try:
+        values = await client.secret_values(name)
+    except CollaError as error:
+        if error.code not in ("not_found", "not_owner"):
+            raise
+        return known
+    held = {one.name: values.get(one.name) for one in await client.secrets(name) if one.is_set}
+    return replace(known, held=held, before=(await client.service(name)).specification)
+
+
+def _to_ask(project: Project, known: Circumstances) -> list[Question]:
+    lacking = [one for one in project.questions if one.lacking and one.name not in known.said.env]
+    few = known.before is None and not known.template and len(lacking) <= ASKED_MAX
+    return [one for one in lacking if one.required or few]
+
+
+def _ask(here: Here, question: Question) -> str:
+    words = f"{question.name} ({question.about or ('needed' if question.required else 'may stay empty')})"
+    while True:
+        answer = (
+            getpass.getpass(f"{words}: ", sys.stderr) if question.private else here.out.ask_text(words, "")
+        )
+        if answer or not question.required:
+            return answer
+
+
+def _describe(here: Here, project: Project) -> None:
+    specification, out = project.plan.specification, here.out
+    for note in project.notes:
+        out.note(note)
+    if empty := [one.name for one in project.questions if one.lacking]:
+        more = f" and {len(empty) - ASKED_MAX} more" if len(empty) > ASKED_MAX else ""
+        out.note(f"Without a value: {', '.join(empty[:ASKED_MAX])}{more}. --env NAME=VALUE gives one.")
+    if project.generated:
+        out.note(
+            f"Generated, once: {list_text(project.generated)}. `colla secret show {specification.name}` shows them."
+        )
+    if project.kept:
+        out.note(f"It keeps {list_text(project.kept)}.")
+    internet = "may reach the Internet" if specification.outgoing else "no Internet (--internet)"
+    out.note(f"It gets {size_text(specification.limits.memory_bytes)} of memory (--memory), and {internet}.")

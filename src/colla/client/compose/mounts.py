@@ -1,0 +1,311 @@
+"""What the containers of a Compose file find instead of their images' files: volumes, binds, `tmpfs`, configs and secrets.
+
+A service moves between computers, so no folder of a computer is mounted. What lies beside the file travels: as content, which each deploy
+renews, or as the beginning of kept data. Invariants: a folder that was kept stays kept; nothing is read by an absolute path but the time
+zone; files that look private travel as secrets or not at all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from colla.client.compose.reading import (
+    Reading,
+    Table,
+    Unfit,
+    flag,
+    mode,
+    number,
+    pairs,
+    size_bytes,
+    table,
+    text,
+    texts,
+)
+from colla.client.compose.variables import Variables
+from colla.model.service import SECRET_MARK, Mount
+
+LOOKED_AT_MAX: Final = 5000
+"""Entries of a folder by which it is judged."""
+PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
+_TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
+_IN_EVERY_IMAGE: Final = re.compile(
+    r"/dev/(u?random|null|shm)|/etc/(ssl/certs|ca-certificates|pki|hosts|resolv\.conf|machine-id|TZ)(/.*)?|/usr/share/zoneinfo.*"
+)
+_ENGINE: Final = re.compile(r".*(docker|podman|containerd)\.sock|/var/lib/docker(/.*)?")
+_OF_THE_COMPUTER: Final = re.compile(
+    r"/(dev|proc|sys|run|var/run|boot|lib/modules|tmp/\.X11-unix)(/.*)?|/(etc|var|usr|usr/src|var/log|etc/passwd|etc/group)?|.*\.sock"
+)
+_A_FILE: Final = re.compile(
+    r".*(\.(ya?ml|json|toml|ini|conf|cnf|cfg|xml|env|sh|sql|js|py|php|txt|pem|crt|key|html|css|png|ico|svg|log|db|sqlite3?|properties|template)"
+    r"|Caddyfile|\w\.config)"
+)
+_DATA: Final = re.compile(
+    r"(?i)(?<![a-z])(\w*data|db|database|uploads?|media|storage|backups?|var/lib)(?![a-z])"
+)
+_DATA_INSIDE: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|uploads|.*\.(db|sqlite3?|rdb|aof)")
+_CODE_INSIDE: Final = re.compile(
+    r"Dockerfile|package\.json|.*\.(py|[jt]sx?|php|rb|go|rs|java|vue|html|sh|sql)"
+)
+
+
+class Mounts:
+    """Of one project. `files` is what has to be stored for them, by its path in the object; `kept` says what for people."""
+
+    def __init__(self, reading: Reading, variables: Variables, whole: Table, own: Table) -> None:
+        self._reading, self._variables, self._whole = reading, variables, whole
+        self.files: dict[str, Path | bytes] = {}
+        self.kept: dict[str, str] = {}
+        self._services: Mapping[str, Table] = whole["services"]
+        known = reading.circumstances
+        binds = [
+            one
+            for service in self._services.values()
+            for one in service.get("volumes", ())
+            if one["type"] == "bind"
+        ]
+        self._inline = {one["source"]: one["content"] for one in binds if isinstance(one.get("content"), str)}
+        self._binds = binds
+        self._to_keep = {_volume_for(one) for one in (*known.said.keep, *texts(own.get("keep")))}
+        for program in known.before.programs if known.before else ():
+            self._to_keep.update(one.source for one in program.mounts if one.kind == "volume")
+
+    def of(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[Mount, ...]:
+        """Those of one service; of two at one place the later counts."""
+        service, found = self._services[name], list[Mount]()
+        with self._reading.at(f"{name}.volumes_from"):
+            for entry in texts(service.get("volumes_from")):
+                lender, _, how = entry.partition(":")
+                if lender not in self._services or lender in borrowers or len(borrowers) > 2:
+                    raise Unfit(f"{entry} is no service of this file that has volumes of its own")
+                lent = self.of(lender, (*borrowers, name))
+                found += [
+                    replace(one, read_only=one.read_only or how == "ro")
+                    for one in lent
+                    if one.kind != "tmpfs"
+                ]
+        readers = {"volumes": self._volume, "tmpfs": self._tmpfs}
+        if not borrowers:
+            readers |= {"configs": self._config, "secrets": self._secret}
+        for key, read in readers.items():
+            for entry in service.get(key, ()):
+                with self._reading.at(f"{name}.{key}"):
+                    found += read(name, entry)
+        return tuple({one.target: one for one in found}.values())
+
+    def _volume(self, name: str, entry: Any) -> Iterator[Mount]:
+        kind, source, options = entry["type"], entry["source"], table(entry.get("volume"))
+        mount = Mount("volume", _target(entry.get("target")), read_only=flag(entry.get("read_only")))
+        declared = table(self._whole["volumes"].get(source)) if kind == "volume" else {}
+        driver = table(declared.get("driver_opts"))
+        if kind == "tmpfs":
+            said = table(entry.get("tmpfs"))
+            yield Mount(
+                "tmpfs", mount.target, mode=mode(said.get("mode")), size_bytes=size_bytes(said.get("size"))
+            )
+        elif kind == "bind" and source:
+            yield from self._bind(source, mount, entry)
+        elif kind not in ("volume", "bind"):
+            raise Unfit(f"the type {kind} is none of volume, bind and tmpfs")
+        elif driver.get("type") not in (None, "none", "tmpfs", "bind", "local") or declared.get(
+            "driver"
+        ) not in (None, "local"):
+            raise Unfit(
+                f"{source} lies on another machine or needs a driver: without `driver` and `driver_opts` the group keeps it"
+            )
+        else:
+            if declared.get("external") not in (None, "false") or driver:
+                self._reading.note(source, "the group keeps this in a volume of its own, which begins empty")
+            whole = _safe(source or f"{name}{mount.target}".replace("/", "-"))
+            self.kept.setdefault(whole, source or f"{mount.target} of {name}")
+            part = _safe(posixpath.normpath(posixpath.join(whole, text(options.get("subpath")).lstrip("/"))))
+            yield replace(mount, source=part, no_copy=flag(options.get("nocopy")))
+
+    def _bind(self, source: str, mount: Mount, entry: Table) -> Iterator[Mount]:
+        reading, content = self._reading, entry.get("content", self._inline.get(source))
+        source = re.sub("^/+", "/", posixpath.normpath(source))
+        a_folder = flag(entry.get("is_directory", entry.get("isDirectory")))
+        a_file = not a_folder and _A_FILE.fullmatch(source) and _A_FILE.fullmatch(mount.target)
+        if content is not None and not a_folder:
+            runs = text(content).startswith("#!") or source.endswith(".sh")
+            yield self._written(
+                replace(mount, mode=mode(entry.get("mode")) or (0o755 if runs else 0o644)), content
+            )
+        elif source in _TIME_ZONE and Path(source).is_file():
+            yield self._content(mount, Path(source).read_bytes())
+        elif source in _TIME_ZONE or _IN_EVERY_IMAGE.fullmatch(source):
+            reading.note(source, "the container has its own")
+        elif _ENGINE.fullmatch(source):
+            raise Unfit(f"{source} would give it the container engine, and so all of a friend's computer")
+        elif _OF_THE_COMPUTER.fullmatch(source):
+            raise Unfit(f"{source} is a part of the computer, which no service sees")
+        elif source.startswith(("/", "~")):
+            if a_file:
+                raise Unfit(
+                    f"the file {source} does not travel: put it beside the Compose file, as ./{posixpath.basename(source)}"
+                )
+            reading.note(source, "the group keeps this in a volume of its own, which begins empty")
+            yield self._kept(mount, source)
+        elif (path := reading.beside(source)).is_file():
+            yield self._file(mount, path)
+        elif path.is_dir() and any(path.iterdir()):
+            yield self._folder(mount, source, path)
+        elif a_file and not path.is_dir():
+            raise reading.missing(path)
+        else:
+            yield self._kept(mount, source)
+
+    def _kept(self, mount: Mount, source: str) -> Mount:
+        self.kept.setdefault(_volume_for(source), source if source[0] in "/~." else f"./{source}")
+        return replace(mount, source=_volume_for(source))
+
+    def _folder(self, mount: Mount, source: str, path: Path) -> Mount:
+        """One that has files already: Compose does not say whether those are the program's or its data."""
+        written = [
+            text(one.get("target"))
+            for one in self._binds
+            if one["source"] == source and not flag(one.get("read_only"))
+        ]
+        inside = [
+            one.name
+            for one in itertools.islice(path.rglob("*"), LOOKED_AT_MAX)
+            if "node_modules" not in one.parts
+        ]
+        read = all(re.match(r"/etc/|/docker-entrypoint", one) for one in written)
+        named_data = not read and any(map(_DATA.search, (path.name, *written)))
+        data = (
+            named_data
+            or any(map(_DATA_INSIDE.fullmatch, inside))
+            or not (read or any(map(_CODE_INSIDE.fullmatch, inside)))
+        )
+        content = self._content(mount, path)
+        if _volume_for(source) in self._to_keep or (written and data):
+            how = "kept as data, which begin with what is there now (every member can read that); later deploys leave them alone"
+            self._reading.note(source, how)
+            return replace(self._kept(mount, source), seed=content.source)
+        if written:
+            self._reading.note(
+                source,
+                "renewed by each deploy; what the program writes there is lost, unless you name it with --keep",
+            )
+        return content
+
+    def _file(self, mount: Mount, path: Path) -> Mount:
+        shown = self._reading.shown(path)
+        if _DATA_INSIDE.fullmatch(path.name) and not mount.read_only:
+            raise Unfit(
+                f"{shown} is one file, and only folders are kept: mount a folder, and let the program keep it in there"
+            )
+        if not mount.read_only:
+            self._reading.note(shown, "renewed by each deploy; what the program writes into it is lost")
+        if PRIVATE_FILE.fullmatch(path.name) or path in self._reading.private:
+            return self._written(
+                mount,
+                self._variables.kept(_capitals(f"file {shown}"), self._reading.text_of(path), private=True)
+                or "",
+            )
+        return self._content(mount, path)
+
+    def _written(self, mount: Mount, content: str) -> Mount:
+        return replace(self._content(mount, content.encode()), filled=bool(SECRET_MARK.search(content)))
+
+    def _content(self, mount: Mount, what: Path | bytes) -> Mount:
+        named = (
+            self._reading.shown(what).encode()
+            if isinstance(what, Path)
+            else b"\0%r\0%b" % ((mount.mode, mount.owner), what)
+        )
+        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}"
+        self.files[place] = what
+        return replace(mount, kind="content", source=place)
+
+    def _tmpfs(self, name: str, entry: Any) -> Iterator[Mount]:
+        target, _, said = text(entry).partition(":")
+        options = pairs(said.split(","))
+        owner = (number(options.get("uid")), number(options.get("gid")))
+        yield Mount(
+            "tmpfs",
+            _target(target),
+            mode=mode(options.get("mode")),
+            size_bytes=size_bytes(options.get("size")),
+            owner=owner,
+        )
+
+    def _declared(self, section: str, entry: Any, folder: str) -> tuple[str, Table, Mount]:
+        use = entry if isinstance(entry, dict) else {"source": entry}
+        source = text(use.get("source"))
+        if source not in self._whole[section]:
+            raise Unfit(f"{source!r} does not stand under `{section}` at the top of the file")
+        target = _target(posixpath.join(folder, text(use.get("target")) or source))
+        owner = (number(use.get("uid")), number(use.get("gid")))
+        mount = Mount("content", target, read_only=True, mode=mode(use.get("mode")) or 0o444, owner=owner)
+        return source, table(self._whole[section][source]), mount
+
+    def _config(self, name: str, entry: Any) -> Iterator[Mount]:
+        source, declared, mount = self._declared("configs", entry, "/")
+        if declared.get("file"):
+            path = self._reading.beside(declared["file"])
+            if not path.exists():
+                raise self._reading.missing(path)
+            yield self._file(mount, path)
+        else:
+            yield self._written(
+                mount, text(declared["content"]) if "content" in declared else self._asked(source, declared)
+            )
+
+    def _secret(self, name: str, entry: Any) -> Iterator[Mount]:
+        source, declared, mount = self._declared("secrets", entry, "/run/secrets")
+        path = self._reading.beside(declared["file"]) if declared.get("file") else None
+        if path is not None and path.is_file():
+            self._reading.private.add(path)
+            yield self._written(
+                mount,
+                self._variables.kept(_capitals(source), self._reading.text_of(path), private=True) or "",
+            )
+        else:
+            yield self._written(mount, self._asked(source, declared))
+
+    def _asked(self, source: str, declared: Table) -> str:
+        variable = text(declared.get("environment")) or _capitals(source)
+        if value := self._variables.value(variable):
+            return value
+        if re.fullmatch(r"(DB|DATABASE|POSTGRES|MYSQL|MARIADB|MONGO|REDIS)\w*PASS(WORD)?", variable):
+            return self._variables.generate(variable)
+        self._variables.ask(variable, required=True, about=f"the content of {declared.get('file') or source}")
+        return ""
+
+
+def _capitals(name: str) -> str:
+    return re.sub("[^A-Z0-9]+", "_", name.upper())
+
+
+def _volume_for(source: str) -> str:
+    """Folders become parts of one volume, so that one inside another still is."""
+    root = "computer" if source.startswith(("/", "~")) else "beside"
+    return _safe(
+        "/".join(
+            [
+                f"{root}.folders",
+                *(one for one in posixpath.normpath(source).split("/") if one not in ("", ".")),
+            ]
+        )
+    )
+
+
+def _safe(path: str) -> str:
+    return re.sub(r"[^A-Za-z0-9_./-]|(?<![^/])[.-]", lambda odd: f"_{ord(odd[0]):x}", path)
+
+
+def _target(said: Any) -> str:
+    path = posixpath.normpath("/" + text(said).strip().lstrip("/"))
+    if path == "/":
+        raise Unfit(f"{text(said)!r} is no place in a container")
+    return path
