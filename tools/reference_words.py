@@ -36,6 +36,7 @@ CONTRIBUTION = {
     "disk_bytes": "Disk for objects and replicas of the group; what the member stores themselves may take 4 GiB beside it.",
     "environments": "What may run: `static`, `process`.",
     "members": "Whose services may run here: ids of members; empty means everybody's. A name written here is replaced by its bearer's id when the node starts.",
+    "upload_bytes_per_s": "How fast what services keep is copied to other computers, all together; 0: no limit.",
     "share_percent": "How much of the cores, memory, disk and replicas one other member may take, together with whom it invited lately.",
     "own_only": "Only the member's own services run here.",
     "unsandboxed": "Let `process` run programs without a sandbox where neither bubblewrap nor Landlock works. Dangerous.",

@@ -81,6 +81,14 @@ class Gives:
         str | None,
         typer.Option("--disk", help="Disk for files and copies, as 10GB.", rich_help_panel=PANEL),
     ] = None
+    upload: Annotated[
+        str | None,
+        typer.Option(
+            "--upload",
+            help="Per second, for copying what services keep to other computers, as 500kB; or none.",
+            rich_help_panel=PANEL,
+        ),
+    ] = None
     share: Annotated[
         int | None,
         typer.Option(
@@ -257,6 +265,7 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
             ("memory_bytes", _size(gives.memory, "--memory")),
             ("disk_bytes", _size(gives.disk, "--disk")),
             ("environments", _names(gives.environments)),
+            ("upload_bytes_per_s", 0 if gives.upload == NONE else _size(gives.upload, "--upload")),
             ("share_percent", gives.share),
             ("unsandboxed", gives.unsandboxed),
             ("own_only", gives.own_only),
@@ -426,11 +435,13 @@ def describe(contribution: Contribution, plain: bool = False) -> list[tuple[str,
     """What a computer gives, as names and values; `plain`: in the words of people."""
     whose = "my own services" if contribution.own_only else list_text(contribution.members, "everybody")
     agents = [str(agent) for agent in contribution.agents]
+    upload = contribution.upload_bytes_per_s
     return [
         ("does", agents_text(agents)) if plain else ("agents", list_text(agents)),
         ("cpus", f"{contribution.cpus:g}"),
         ("memory", size_text(contribution.memory_bytes)),
         ("disk", size_text(contribution.disk_bytes)),
+        ("upload of data", f"{size_text(upload)} a second" if upload else "no limit"),
         ("one member's share", f"{contribution.share_percent} %"),
         ("environments", list_text(contribution.environments)),
         ("unsandboxed", "yes, dangerous" if contribution.unsandboxed else "no"),

@@ -215,6 +215,7 @@ class Core:
         """What this node does for the group and its member."""
         setting, config, outbox, writes = self.setting, self.config, self.outbox, self.writes
         references = References(self.book, self.membership, self.catalogue, self.names)
+        self.holdings = holdings
         shares = DiskShares(setting, references, holdings)
         self.newcomers = Newcomers(setting, self.membership, self.book)
         placing = CopyPlacing(config.copies, outbox, self.presence.is_present, setting.name)

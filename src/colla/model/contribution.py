@@ -76,6 +76,8 @@ class Contribution(msgspec.Struct, frozen=True):
     awaits_sandbox: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether `process` joins the environments as soon as bubblewrap works here."""
     share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
+    upload_bytes_per_s: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
+    """How fast the data that services keep are sent to other seats, all together; 0: as fast as the line is."""
 
     @property
     def share(self) -> Contribution | None:

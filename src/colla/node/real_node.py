@@ -41,13 +41,14 @@ from colla.core.services.keeping.requests import HandOverData
 from colla.environments.runtime import raise_open_files
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
-from colla.model.ids import GroupId, NodeId
+from colla.model.ids import GroupId, NodeId, ServiceId
 from colla.node import last_seconds
 from colla.node.api import ROUTES
 from colla.node.api.routes import Api
 from colla.node.attached_programs import AttachedPrograms
 from colla.node.bundle_door import BUNDLE_STREAM, BundleDoor
 from colla.node.chores import Chores
+from colla.node.data import DATA_STREAM, Data, Surroundings, Upload
 from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
 from colla.node.findings import DISK_FULL, Damages
@@ -70,13 +71,14 @@ from colla.node.record_store import RecordStore
 from colla.node.replica_doors import GroupDoor, WaysDoor, group_access
 from colla.node.replica_questions import QUESTION_STREAM, ReplicaQuestions
 from colla.node.replicas import Replicas
-from colla.node.runner import Asking, NodePerformer, Runner, now
+from colla.node.runner import Asking, NodePerformer, Runner, boot_s, now
 from colla.node.service_access import TUNNEL_STREAM, GatewayDoors, NodeResolver, NodeTunnels
 from colla.node.settings import MEMBER_KEY, KeptSettings, read_key, read_node_key
 
 log = logging.getLogger(__name__)
 
 DATABASE = "group.db"
+SEATS = "seats"
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """What a member's own puts may take beside what the owner gives to the group."""
 ADDRESS_CHECK_S = 5.0
@@ -145,6 +147,8 @@ class Node:
             self.router.start()
         if settings.now.port != self.links.port:
             settings.change(port=self.links.port)
+        self.data = self._make_data()
+        stack.push_async_callback(self.data.close)
         run_folder = self.folder / last_seconds.RUN_FOLDER
         self.replicas = Replicas(
             run_folder,
@@ -154,6 +158,7 @@ class Node:
             lambda kind: next((each.command for each in settings.now.programs if each.kind == kind), ()),
             lambda token: group_access(run_folder, token),
             self.identity.secret.seed,
+            data=self.data,
             cpus_given=lambda member: self.core.executor.cpus_for(member),
         )
         self.core = self._make_core()
@@ -171,8 +176,30 @@ class Node:
             self.asking,
             self.notices,
             lambda node: self.core.node_name(node),
+            self.data.perform,
         )
         stack.push_async_callback(self.performer.close)
+
+    def _make_data(self) -> Data:
+        def tell(service: ServiceId, kind: str, text: str) -> None:
+            known = self.core.catalogue.service(service)
+            self.notices.tell(Notice(kind, f"{known.specification.name}: {text}" if known else text, service))
+
+        def bytes_max(service: ServiceId) -> int:
+            known = self.core.catalogue.service(service)
+            return known.specification.keeps.bytes_max if known and known.specification.keeps else 0
+
+        around = Surroundings(
+            self.identity.node,
+            self.runner.post,
+            lambda node: self.links.open_stream(node, DATA_STREAM),
+            tell,
+            boot_s,
+            bytes_max,
+            lambda _: self.core.contribution.disk_bytes - sum(self.core.holdings.given().values()),
+            Upload(lambda: self.core.contribution.upload_bytes_per_s),
+        )
+        return Data(self.folder / SEATS, around, self.asking.ask)
 
     def _open_doors(self, stack: contextlib.AsyncExitStack) -> None:
         """Everything through which people and programs reach the node, and it the group."""
@@ -223,6 +250,7 @@ class Node:
         return core
 
     def _agents_failed(self, why: CollaError) -> None:
+        self.data.fence_all()
         self.asking.refuse_all(why)
         self.notices.tell(Notice("agents_restarted", str(why)))
 
@@ -417,6 +445,7 @@ class Node:
                 text = "This computer's disk has room again; its agents start anew."
                 self.notices.tell(Notice("disk_has_room", text))
                 self.asking.refuse_all(CollaError("not_ready", text, "Try again."))
+                self.data.fence_all()
                 self.runner.begin_again()
 
     async def _meet_contacts(self) -> None:
@@ -489,6 +518,8 @@ class Node:
             self._chores.spawn(serve_objects(stream, self.objects))
         elif kind == TUNNEL_STREAM:
             self._chores.spawn(self.tunnels.serve(peer, stream))
+        elif kind == DATA_STREAM:
+            self._chores.spawn(self.data.serve(peer, stream))
         elif kind == BUNDLE_STREAM:
             self._chores.spawn(self.bundle_door.serve(stream))
         elif kind == QUESTION_STREAM:

@@ -43,6 +43,7 @@ from colla.environments.executor_side import SHUT_DOWN_GRACE_S, EnvironmentClien
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short
 from colla.model.service import SignedSpecification
+from colla.node.data import Data
 from colla.node.object_store import ObjectStore
 
 log = logging.getLogger(__name__)
@@ -70,17 +71,19 @@ class Known(msgspec.Struct, frozen=True):
     service: ServiceId
     version: int
     object: str
+    keeps: bool = False
 
     @property
     def labels(self) -> dict[str, str]:
-        return {"service": self.service.hex(), "version": str(self.version), "object": self.object}
+        labels = {"service": self.service.hex(), "version": str(self.version), "object": self.object}
+        return labels | {"keeps": "yes"} if self.keeps else labels
 
     @classmethod
     def of(cls, kind: str, labels: dict[str, str]) -> Known | None:
         """What the labels say; None where they are not ours."""
         try:
             service = ServiceId(parse_hex(labels["service"], RANDOM_ID_BYTES, "service id"))
-            return cls(kind, service, int(labels["version"]), labels["object"])
+            return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
         except (KeyError, ValueError):
             return None
 
@@ -114,6 +117,7 @@ class Replicas:
         group: Callable[[str], protocol.GroupAccess | None] = lambda token: None,
         secret: bytes = b"",
         cpus_given: Callable[[MemberId], float] = lambda member: 0.0,
+        data: Data | None = None,
     ) -> None:
         """`program` is the command of a kind that is not built in; `group` how a replica with this token asks the group; tokens
         are made with `secret`."""
@@ -125,6 +129,7 @@ class Replicas:
         self._program = program
         self._group = group
         self._secret = secret
+        self._data = data
         self._cpus_given = cpus_given
         self._problems: dict[str, str] = {}
         self._clients: dict[str, EnvironmentClient] = {}
@@ -216,7 +221,11 @@ class Replicas:
             )
         try:
             known = Known(
-                specification.environment, effect.service, specification.version, specification.object.hex()
+                specification.environment,
+                effect.service,
+                specification.version,
+                specification.object.hex(),
+                specification.keeps is not None,
             )
             self._known[effect.replica] = known
             artifact = await self._artifact(specification)
@@ -231,6 +240,7 @@ class Replicas:
                 secrets={name: value.text for name, value in effect.secrets},
                 group=self._group(self._token(effect.replica)),
                 labels=known.labels,
+                kept=str(self._data.live_folder(effect.service)) if known.keeps and self._data else "",
                 listen="fds" if specification.inherits_listener else "auto",
                 cpus_given=self._cpus_given(specification.owner),
             )
@@ -242,8 +252,20 @@ class Replicas:
         except OSError as error:
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, f"{error.strerror or error}")
+        self._follow(effect.replica, known)
         self._endpoints[effect.replica] = _endpoint(started.endpoint)
         return ReplicaLaunched(effect.id, effect.replica)
+
+    def _follow(self, replica: ReplicaId, known: Known) -> None:
+        """Have what it keeps laid and followed. Before anybody can reach it: else its answers would not be held."""
+
+        async def where() -> str:
+            if known.kind not in self._clients:
+                raise CollaError("environment_gone", f"The environment {known.kind} is away.")
+            return await self._clients[known.kind].follow(replica)
+
+        if known.keeps and self._data and replica in self._known:
+            self._data.attach(known.service, replica, where)
 
     async def stop(self, effect: StopReplica) -> Event:
         """Stop the replica, wherever it runs, and delete what it left."""
@@ -283,6 +305,7 @@ class Replicas:
                 known = self._known.get(status.replica_id)
                 service, version = (known.service, known.version) if known else (ServiceId(b""), 0)
                 if known is not None:
+                    self._follow(status.replica_id, known)
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
                 found.append(SurveyedReplica(status.replica_id, service, version, status.phase == "ready"))
             await self._tidy(kind)
@@ -297,6 +320,7 @@ class Replicas:
                 known = Known.of(kind, status.labels)
                 if known is not None and status.phase != "exited":
                     self._known[status.replica_id] = known
+                    self._follow(status.replica_id, known)
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
         return listed
 
@@ -429,11 +453,15 @@ class Replicas:
                 case protocol.ReplicaStarted():
                     pass
                 case protocol.ReplicaReady():
+                    if self._data:
+                        self._data.ready(replica)
                     self._post(ReplicaReady(replica))
                 case protocol.ReplicaUnhealthy():
                     self._post(ReplicaUnhealthy(replica, event.message))
                 case protocol.ReplicaExited():
                     self._gone(replica)
+                    if self._data:
+                        await self._data.ended(replica)
                     self._post(ReplicaExited(replica, _why(event.exit)))
                 case _:
                     assert_never(event)
@@ -495,6 +523,8 @@ class Replicas:
     async def _forget(self, replica: ReplicaId) -> None:
         known = self._known.pop(replica, None)
         self._gone(replica)
+        if self._data:
+            await self._data.ended(replica)
         if known is not None:
             await self._tidy(known.kind)
 

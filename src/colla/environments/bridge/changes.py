@@ -286,8 +286,18 @@ class Frames:
 
 
 def hash_of(block: bytes | memoryview) -> bytes:
-    """Of one block."""
-    return hashlib.sha256(block).digest()[:HASH_BYTES]
+    """Of one block. It is made of those of its pages, so that a seat, which has these, compares without reading."""
+    return joined_hash([page_hash(block[at : at + PAGE_BYTES]) for at in range(0, len(block), PAGE_BYTES)])
+
+
+def page_hash(page: bytes | memoryview) -> bytes:
+    """Of one page; a short one is filled with zeros."""
+    return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
+
+
+def joined_hash(page_hashes: list[bytes]) -> bytes:
+    """Of the block whose pages have these."""
+    return hashlib.sha256(b"".join(page_hashes)).digest()[:HASH_BYTES]
 
 
 def blocks_in(size: int) -> int:

@@ -1,0 +1,484 @@
+"""One seat as the loop sees it: its newest state, what of it is synced and confirmed, whom it obeys, who waits for what.
+
+The store has a thread, in which things happen in the order in which they were asked for; syncing has another, so that one sync covers
+all that came during the last, and sending waits for none.
+
+Invariants: all that changes the state for another computer or a program runs among `duties`, and `fence` ends these before anything
+else is done; a version is read only while it is `pinned`; a position is told only when it is `synced`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from colla.core.contract.events import Event, SeatBroke, SeatChanged, SegmentKept
+from colla.environments.bridge.changes import Change, Inventory, Malformed
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ServiceId, short
+from colla.model.keeping import BRANCHES_TOLD_MAX, NO_PEN, Branch, Door, Position, SeatContents
+from colla.node.chores import Chores
+from colla.node.data import wire
+from colla.node.data.store import EMPTY, PageDamaged, PageName, Planned, Ruined, Store, Version, failures
+from colla.node.links import LinkStream
+
+log = logging.getLogger(__name__)
+
+FILE, RUINED = "seat.db", "damaged.db"
+RECENT_MAX, RECENT_S = 64, 20.0
+"""So many states stay for so long: a seat that has one of them is spared comparing, also by a successor."""
+BRANCHES_MAX = 256
+TIDY_EVERY_S = 1.0
+VERIFY_AFTER_S, VERIFY_EVERY_S = 30.0, 7 * 86400.0
+VERIFY_SHARE = 0.1
+"""Of the time, while all pages are read."""
+MEND_S = 5.0
+WARN_AT, WARN_AGAIN_BELOW = 0.8, 0.7
+
+T = TypeVar("T")
+BROKEN_OFF = (OSError, Malformed, CollaError)
+"""All that ends a talk: the line and its time-outs, the other side, this disk."""
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What seats need of their node."""
+
+    node: NodeId
+    post: Callable[[Event], None]
+    open_stream: Callable[[NodeId], Awaitable[LinkStream]]
+    tell: Callable[[ServiceId, str, str], None]
+    """A notice: its kind, and a sentence about that service."""
+    boot_s: Callable[[], float]
+    bytes_max: Callable[[ServiceId], int]
+    """What the service may keep; 0 if that is not known."""
+    given_bytes: Callable[[ServiceId], int]
+    """What all seats together may take of the disk."""
+    upload: wire.Upload
+
+
+class Seat:
+    """See the module's docstring. What touches the disk raises `CollaError`."""
+
+    def __init__(
+        self, service: ServiceId, folder: Path, around: Surroundings, taken_bytes: Callable[[], int]
+    ) -> None:
+        """`taken_bytes`: by all seats of this computer."""
+        self.service, self.folder, self.around = service, folder, around
+        self.role: Literal["fenced", "follows", "writes"] = "fenced"
+        self.ballot = NO_PEN
+        self.partners: tuple[NodeId, ...] = ()
+        """Those whom the core has named last. Nobody else gets a byte."""
+        self.door = Door()
+        self.head = self.synced = self.warm = EMPTY
+        self.branches: tuple[tuple[Branch, Version], ...] = ()
+        self.upheavals = 0
+        """How often the state became one that no program here had written."""
+        self.unmended = 0
+        """How often no other seat had a page that is damaged here."""
+        self.doubted = False
+        """Whether a segment did not fit: the fault may be here, and comparing finds it."""
+        self.duties = Chores()
+        self.changing = asyncio.Lock()
+        """Held by the one duty that may use the store's open version."""
+        self.pins: Counter[int] = Counter()
+        self._taken_bytes = taken_bytes
+        self._store: Store | None = None
+        self._recent: deque[tuple[float, Version]] = deque(maxlen=RECENT_MAX)
+        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._thread, self._sync_thread = ThreadPoolExecutor(1, "seat"), ThreadPoolExecutor(1, "seat-sync")
+        self._upkeep = Chores()
+        self._opening, self._naming = asyncio.Lock(), asyncio.Lock()
+        self._ruined = self._warned = False
+
+    # -- waiting --------------------------------------------------------------------------------------------
+
+    async def until(self, true: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Wait until that holds at some `stir`, if only for a moment; whether it did in time."""
+        if true():
+            return True
+        future = asyncio.get_running_loop().create_future()
+        self._waiting[future] = true
+        try:
+            async with asyncio.timeout(timeout_s):
+                await future
+        except TimeoutError:
+            return False
+        finally:
+            del self._waiting[future]
+        return True
+
+    def stir(self) -> None:
+        """Something has changed that somebody may wait for."""
+        for future, true in self._waiting.items():
+            if not future.done() and true():
+                future.set_result(None)
+
+    # -- the disk -------------------------------------------------------------------------------------------
+
+    @property
+    def exists(self) -> bool:
+        return self._store is not None and not self._ruined
+
+    @property
+    def store(self) -> Store:
+        """To be used within `run`."""
+        if self._store is None:
+            raise CollaError(
+                "no_data", "This computer has no copy of these data.", "`colla data` shows who has."
+            )
+        return self._store
+
+    @property
+    def disk_bytes(self) -> int:
+        return store.used_bytes if (store := self._store) else 0
+
+    @property
+    def room_bytes(self) -> int:
+        """How much its file may take."""
+        return self.around.given_bytes(self.service) - self._taken_bytes() + self.disk_bytes
+
+    @property
+    def contents(self) -> SeatContents:
+        """As the core is told."""
+        told, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_TOLD_MAX:]), self.synced
+        return SeatContents(
+            synced.position, synced.tally.size_bytes, self.disk_bytes, synced.written_ms, told
+        )
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Do that in the store's thread; and again, if it met a damaged page that another seat has."""
+        mended = None
+        while True:
+            try:
+                return await self._within(self._thread, work)
+            except PageDamaged as damage:
+                if damage.page == mended or not await self._mend(damage.page):
+                    if not self.unmended:
+                        self.around.tell(self.service, "data_damaged", str(damage))
+                    self.unmended += 1
+                    self.stir()
+                    raise
+                mended = damage.page
+            except Ruined as error:
+                if not self._ruined:
+                    self._ruined = True
+                    self.fence()
+                    self._begin_at(EMPTY, ())
+                    self.upheavals += 1
+                    self.around.post(SeatBroke(self.service, error.message, damaged=True))
+                raise
+
+    async def _within(self, thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+        with failures(self.folder):
+            return await asyncio.get_running_loop().run_in_executor(thread, work)
+
+    async def open(self, *, make: bool) -> None:
+        """Read what the disk has, unless that was done. A ruined file is put aside, and the core told."""
+
+        def opened() -> None:
+            if self._ruined:
+                for ending in ("-wal", ""):
+                    with contextlib.suppress(FileNotFoundError):
+                        (self.folder / f"{FILE}{ending}").replace(self.folder / f"{RUINED}{ending}")
+                self._ruined = False
+            if make or (self.folder / FILE).exists():
+                self._store = Store(self.folder / FILE)
+
+        async with self._opening:
+            if self.exists and len(self._upkeep):
+                return
+            await self.close()
+            try:
+                await self.run(opened)
+            except Ruined:
+                await self.run(opened)
+            if self.exists:
+                self._begin_at(self.store.cover.head, self.store.cover.branches)
+                for work in (self._keep_syncing(), self._keep_tidy(), self._keep_verifying()):
+                    self._upkeep.spawn(work)
+
+    def _begin_at(self, head: Version, branches: tuple[tuple[Branch, Version], ...]) -> None:
+        self.head = self.synced = head
+        self.warm, self.branches = EMPTY, branches
+        self._recent.clear()
+
+    async def close(self) -> None:
+        """Let go of the file."""
+
+        def closed() -> None:
+            store, self._store = self._store, None
+            if store is not None:
+                store.close()
+
+        await self._upkeep.end()
+        await self._within(self._sync_thread, lambda: None)
+        await self.run(closed)
+        self._begin_at(EMPTY, ())
+
+    # -- the fence ------------------------------------------------------------------------------------------
+
+    def fence(self) -> None:
+        """From this moment on nothing is taken, given or acknowledged."""
+        self.role, self.ballot, self.partners = "fenced", NO_PEN, ()
+        self.duties.cancel()
+        self.stir()
+
+    async def settle(self) -> None:
+        """Learn what the store's thread still did for somebody who was cancelled, and sync it."""
+        if self.exists:
+            self.advance(await self.run(lambda: self.store.cover.head))
+            await self.sync()
+
+    def failed(self, error: Exception) -> None:
+        """A talk has ended with this. If the disk is the reason, the seat fences itself and gives back what it had begun."""
+        if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
+            if self.role != "fenced":
+                self.around.post(SeatBroke(self.service, str(error)))
+            self.fence()
+            if self.exists:
+                # At once, so that it stands before whatever the seat is asked next.
+                self._thread.submit(self._give_back, self.store)
+
+    def _give_back(self, store: Store) -> None:
+        try:
+            with failures(self.folder):
+                store.discard()
+        except CollaError as error:
+            log.warning("data of %s: what was begun stays on the disk: %s", short(self.service), error)
+
+    # -- states ---------------------------------------------------------------------------------------------
+
+    def advance(self, head: Version) -> None:
+        """The store has sealed this."""
+        if head != self.head:
+            ballot = self.head.position.ballot
+            written_here = ballot == head.position.ballot and ballot.node == self.around.node
+            if head.tally != self.head.tally and not written_here:
+                self.upheavals += 1
+            self._recent.append((time.monotonic(), self.head))
+            self.head = head
+            self.stir()
+
+    async def sync(self) -> None:
+        """Make the newest state durable."""
+        head = self.head
+        if head != self.synced:
+            await self._within(self._sync_thread, self.store.sync)
+            self.synced = head if self.exists else EMPTY
+            if self.role == "writes" and head.position.ballot == self.ballot:
+                self.around.post(SegmentKept(self.service, self.around.node, head.position))
+            self.stir()
+
+    def _at_hand(self) -> Iterator[Version]:
+        yield self.head
+        yield from (version for _, version in reversed(self._recent))
+        yield self.warm
+
+    def confirm(self, position: Position) -> None:
+        """The warm copy is the newest state up to there."""
+        for version in self._at_hand():
+            if version.position.ballot == position.ballot and version.position.number <= position.number:
+                self.warm = version if version.number >= self.warm.number else self.warm
+                break
+        self.stir()
+
+    def having(self, digest: bytes, *pinned: Version) -> Version | None:
+        """A state with these contents."""
+        return next((one for one in (EMPTY, *self._at_hand(), *pinned) if one.tally.digest == digest), None)
+
+    @contextlib.contextmanager
+    def pinned(self, version: Version) -> Iterator[Version]:
+        """Meanwhile that state, which is at hand now, stays."""
+        self.pins[version.number] += 1
+        try:
+            yield version
+        finally:
+            self.pins[version.number] -= 1
+
+    async def inventory(self, version: Version, *, own: bool, store: Store | None = None) -> Inventory:
+        """See `Store.listing`."""
+        inventory = Inventory()
+        listing = (store or self.store).listing(version, inventory, own=own)
+        while await self.run(lambda: next(listing, False)):
+            pass
+        return inventory
+
+    async def read(
+        self, version: Version, plan: Iterator[Planned], store: Store | None = None
+    ) -> AsyncIterator[list[Change]]:
+        """What is planned, in portions."""
+        portions, source = wire.Portions(plan), store or self.store
+        while not portions.over:
+            yield await self.run(lambda: source.filled(version.number, portions.due()))
+            portions.done()
+
+    # -- branches -------------------------------------------------------------------------------------------
+
+    async def put_aside(self, why: str, answers: int = 0, until_ms: int = 0) -> str:
+        """Keep the newest state as a branch, unless it is one; its name, which is the same on every seat that has it."""
+        async with self._naming:
+            with self.pinned(self.head) as head:
+                for branch, _ in self.branches:
+                    if branch.position == head.position:
+                        return branch.name
+                kept = list(self.branches)
+                if len(kept) >= BRANCHES_MAX:
+                    passing = next((one for one in kept if one[0].until_ms), None)
+                    if passing is None:
+                        hint = "Drop some: `colla data` lists them."
+                        raise CollaError(
+                            "too_many", f"This computer keeps {len(kept)} branches already.", hint
+                        )
+                    kept.remove(passing)
+                name = (
+                    f"branch-{head.position.ballot.term}-{head.position.number}-{head.tally.digest[:2].hex()}"
+                )
+                made_ms, size_bytes = int(time.time() * 1000), head.tally.size_bytes
+                branch = Branch(name, head.position, made_ms, why[:600], answers, size_bytes, until_ms)
+                await self._name((*kept, (branch, head)))
+                return name
+
+    async def drop_branches(self, which: Callable[[Branch], bool]) -> None:
+        async with self._naming:
+            kept = tuple(one for one in self.branches if not which(one[0]))
+            if kept != self.branches:
+                await self._name(kept)
+
+    async def _name(self, branches: tuple[tuple[Branch, Version], ...]) -> None:
+        await self.run(lambda: self.store.name_branches(branches))
+        self.branches = branches
+        await self._within(self._sync_thread, self.store.sync)
+        self.around.post(SeatChanged(self.service, self.contents))
+
+    # -- upkeep ---------------------------------------------------------------------------------------------
+
+    async def _keep_syncing(self) -> None:
+        try:
+            while True:
+                await self.until(lambda: self.head != self.synced)
+                await self.sync()
+        except CollaError as error:
+            # A second sync would succeed, and prove nothing: the file is opened anew before it is believed again.
+            self.failed(error)
+            self._upkeep.cancel()
+
+    async def _keep_tidy(self) -> None:
+        told, collected = self.contents, set[int]()
+        while self.exists:
+            try:
+                await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
+                while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
+                    self._recent.popleft()
+                if collected != self._wanted():
+                    collected = self._wanted()
+                    await self.collect()
+            except CollaError as error:
+                log.warning("data of %s: tidying: %s", short(self.service), error)
+            if told != self.contents:
+                told = self.contents
+                self.around.post(SeatChanged(self.service, told))
+            self._warn()
+            await asyncio.sleep(TIDY_EVERY_S)
+
+    def _wanted(self) -> set[int]:
+        self.pins = +self.pins
+        return {
+            *self.pins,
+            *(one.number for one in self._at_hand()),
+            *(one.number for _, one in self.branches),
+        }
+
+    async def collect(self) -> None:
+        """Give back the room of states that nobody wants."""
+        wanted = self._wanted()
+        while await self.run(lambda: self.store.collect(wanted)):
+            pass
+
+    async def write(self, work: Callable[[int], T]) -> T:
+        """`run` what needs room, and is told how much there is. States that only spare comparing give way to it."""
+        room_bytes = self.room_bytes
+        try:
+            return await self.run(lambda: work(room_bytes))
+        except CollaError as error:
+            if error.code != "disk_full":
+                raise
+        self._recent.clear()
+        await self.collect()
+        return await self.run(lambda: work(room_bytes))
+
+    def _warn(self) -> None:
+        if self.role == "writes" and (bytes_max := self.around.bytes_max(self.service)):
+            share = self.head.tally.size_bytes / bytes_max
+            if share >= WARN_AT and not self._warned:
+                text = f"It keeps {share * 100:.0f} % of what it may. Delete something, or raise `max` under [keeps] and deploy again."
+                self.around.tell(self.service, "data_nearly_full", text)
+            self._warned = share >= (WARN_AGAIN_BELOW if self._warned else WARN_AT)
+
+    async def _keep_verifying(self) -> None:
+        pause_s = VERIFY_AFTER_S
+        while True:
+            await asyncio.sleep(pause_s)
+            try:
+                await self.verify()
+                pause_s = VERIFY_EVERY_S
+            except CollaError as error:
+                log.warning("data of %s: %s", short(self.service), error)
+                pause_s = 10 * VERIFY_AFTER_S
+
+    async def verify(self) -> None:
+        """Read all of the newest state, at leisure: what is damaged is mended by that."""
+        with self.pinned(self.head) as head:
+            await self.inventory(head, own=False)
+            began_s = time.monotonic()
+            async for _ in self.read(head, self.store.plan(0, head.number)):
+                await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
+                began_s = time.monotonic()
+
+    @contextlib.asynccontextmanager
+    async def calling(self, node: NodeId, opening: wire.Word) -> AsyncIterator[wire.Line]:
+        """A line to that computer's seat."""
+        async with contextlib.aclosing(
+            wire.Line(await self.around.open_stream(node), self.around.upload)
+        ) as line:
+            await line.say(opening)
+            yield line
+
+    async def _mend(self, page: PageName) -> bool:
+        for node in self.partners:
+            try:
+                async with (
+                    asyncio.timeout(MEND_S),
+                    self.calling(node, wire.PageWanted(self.service, page)) as line,
+                ):
+                    found = await line.hear(wire.Page)
+            except (OSError, Malformed) as error:
+                log.info("data of %s: %s gives no page: %r", short(self.service), short(node), error)
+                continue
+            if await self.run(partial(self.store.mend, page, found.data)):
+                log.warning(
+                    "data of %s: a damaged page was fetched from %s", short(self.service), short(node)
+                )
+                return True
+        return False
+
+
+async def until_one_ends(*works: Awaitable[object]) -> None:
+    """Run all; the first that ends ends the others, and what it raises is raised."""
+    running = [asyncio.ensure_future(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for one in running:
+            one.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+    next(one for one in running if one in done).result()

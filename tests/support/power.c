@@ -1,0 +1,59 @@
+/* Preloaded by power.py: before a seat's file is changed, notes in FILE.unsynced how to undo that; a sync forgets the notes. */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+static pthread_mutex_t turn = PTHREAD_MUTEX_INITIALIZER;
+
+static int begin(int file) {
+    char link[64], path[4200] = {0};
+    sprintf(link, "/proc/self/fd/%d", file);
+    if (readlink(link, path, 4096) < 0 || !strstr(path, "/seat.db")) return -1;
+    int notes = open(strcat(path, ".unsynced"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    if (notes >= 0) pthread_mutex_lock(&turn);
+    return notes;
+}
+
+static long end(int notes, long result) {
+    if (notes >= 0) close(notes), pthread_mutex_unlock(&turn);
+    return result;
+}
+
+static int noted(int file, int64_t at, int64_t count) {
+    struct stat was;
+    int notes = begin(file);
+    if (notes < 0 || fstat(file, &was)) return notes;
+    if (count < 0) count = was.st_size > at ? was.st_size - at : 0;
+    int64_t *note = calloc(1, 24 + count);
+    note[0] = was.st_size, note[1] = at, note[2] = count;
+    if (pread(file, note + 3, count, at) < 0 || write(notes, note, 24 + count) < 0) perror("power.c");
+    free(note);
+    return notes;
+}
+
+static int synced(int file, int (*sync)(int)) {
+    int notes = begin(file), result = sync(file);
+    if (notes >= 0 && !result) REAL(ftruncate64)(notes, 0);
+    return end(notes, result);
+}
+
+ssize_t pwrite64(int file, const void *data, size_t count, off64_t at) {
+    int notes = noted(file, at, count);
+    return end(notes, REAL(pwrite64)(file, data, count, at));
+}
+
+int ftruncate64(int file, off64_t size) {
+    int notes = noted(file, size, -1);
+    return end(notes, REAL(ftruncate64)(file, size));
+}
+
+int fsync(int file) { return synced(file, REAL(fsync)); }
+int fdatasync(int file) { return synced(file, REAL(fdatasync)); }
