@@ -31,7 +31,10 @@ import psutil
 
 import colla
 from colla.environments import memory_watch, sandbox
+from colla.environments.bridge.changes import APP, HOME
+from colla.environments.bridge.escort import LAST_BATCH_S_MAX
 from colla.environments.control_groups import MEMORY_BYTES_MIN, ControlGroups, Group
+from colla.environments.kept_folders import KeptFolders, limits_of
 from colla.environments.packages import Bundle, PythonPackages
 from colla.environments.protocol import (
     DATA_VARIABLE,
@@ -70,7 +73,7 @@ from colla.environments.runtime import (
     until_ended,
 )
 from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, not_contained
-from colla.model.service import OUTGOING_USE, HealthCheck, Keeps, LimitName, Limits, Specification
+from colla.model.service import OUTGOING_USE, HealthCheck, LimitName, Limits, Specification
 
 # -- what the bridge left on disk -----------------------------------------------------------------------------
 # The program itself may have written to these files (it runs beside the bridge with the same rights), so they are opened without
@@ -94,7 +97,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     check: str | None = None
     """What the command that checks the program found last."""
     overfull: str | None = None
-    """What was too much for its scratch folder, so that it was ended."""
+    """Why the bridge has ended it: it wrote too much, or what it writes could not be followed."""
     ended: bool = False
     exited: int | None = None
     signal: int | None = None
@@ -179,6 +182,8 @@ class Inherited(msgspec.Struct, frozen=True):
     control: int
     group: dict[str, Any] | None
     """See `Group.freezing`."""
+    kept: tuple[int, ...] = ()
+    """The follower's listener, and the lock of the kept folders."""
 
 
 def bridge_config(
@@ -218,14 +223,29 @@ def bridge_config(
     if containment is not None:
         config["scratch"] = [sandbox.SCRATCH if inside else str(place.scratch)]
         config["scratch_bytes_max"] = SCRATCH_BYTES_MAX
-        keeps = spec.specification.keeps or Keeps()
-        config["rlimits"]["RLIMIT_FSIZE"] = keeps.bytes_max if spec.data else SCRATCH_BYTES_MAX
+        config["rlimits"]["RLIMIT_FSIZE"] = SCRATCH_BYTES_MAX
     if isinstance(containment, Bubblewrap) and containment.counts_processes:
-        config["rlimits"]["RLIMIT_NPROC"] = spec.specification.limits.processes
+        config["rlimits"]["RLIMIT_NPROC"] = limits_of(spec).processes
     if isinstance(containment, Landlock):
-        written = [place.scratch, *map(Path, spec.data.values())]
-        config["fence"] = containment.fence(artifact, written, packages, bool(health.command))
+        config["fence"] = containment.fence(artifact, [place.scratch], packages, bool(health.command))
+    if spec.kept:
+        _tell_of_kept(config, KeptFolders(spec, inside), inherited)
     return config
+
+
+def _tell_of_kept(config: dict[str, Any], folders: KeptFolders, inherited: Inherited) -> None:
+    """See `bridge.main.Keeping`."""
+    config |= {"kept": folders.told, "kept_files": inherited.kept}
+    config["env"][DATA_VARIABLE] = folders.seen(folders.places[0])
+    if APP in folders.tops:
+        config["cwd"] = folders.seen(APP)
+    if HOME in folders.tops:
+        config["env"]["HOME"] = folders.seen(HOME)
+    if "RLIMIT_FSIZE" in config["rlimits"]:
+        config["rlimits"]["RLIMIT_FSIZE"] += folders.keeps.bytes_max
+    if "fence" in config:
+        config["fence"]["write"] += map(folders.seen, folders.tops)
+        config["kept"]["fence"] = Landlock.of_follower(config["fence"], config["kept"]["root"])
 
 
 def _own_port(spec: ReplicaSpec) -> int:
@@ -251,8 +271,6 @@ def _variables(
     if (Path(spec.artifact) / "node_modules").is_dir():
         search = f"{sandbox.APP if inside else spec.artifact}/node_modules/.bin:{search}"
     env |= {"PATH": search} | spec.variables
-    for shown_as, path in list(spec.data.items())[:1]:
-        env[DATA_VARIABLE] = shown_as if inside else path
     if spec.group is not None:
         env[TOKEN_VARIABLE] = spec.group.token
     if not isinstance(containment, Landlock):
@@ -292,6 +310,7 @@ def _door(socket: str, inside: bool) -> str:
 
 NOTES_POLL_S: Final = 0.005
 """How often a starting replica's notes are read; nothing is polled once it is ready."""
+LAID_POLL_S: Final = 0.05
 EXEC_PIECE_BYTES: Final = 16 << 10
 TRAILER_BYTES_MAX: Final = 8
 """A zero byte, an exit code, a line's end: kept back until it is clear that nothing follows."""
@@ -338,6 +357,10 @@ class ProcessReplica:
         inherits = self._spec.listen == "fds"
         await self._until_note(lambda notes: (notes.program if inherits else notes.listening) is not None)
 
+    async def until_laid(self) -> None:
+        while read_notes(self._place.status).program is None:  # noqa: ASYNC110 - another process writes them
+            await asyncio.sleep(LAID_POLL_S)
+
     async def _until_note(self, wanted: Callable[[Notes], bool]) -> None:
         while not wanted(read_notes(self._place.status)):  # noqa: ASYNC110 - another process writes them
             await asyncio.sleep(NOTES_POLL_S)
@@ -360,7 +383,7 @@ class ProcessReplica:
         return exit
 
     async def _watch_memory(self) -> None:
-        bytes_max = max(self._spec.specification.limits.memory_bytes, MEMORY_BYTES_MIN)
+        bytes_max = max(limits_of(self._spec).memory_bytes, MEMORY_BYTES_MIN)
         await memory_watch.until_above(self._processes.bridge, bytes_max)
         self._took_too_much = True
 
@@ -404,6 +427,9 @@ class ProcessReplica:
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
         self._stop_requested = True
         bridge_process = self._processes.bridge
+        if self._spec.kept and read_notes(self._place.status).program is None:
+            await self._kill()  # Its data are still being laid.
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 # Before that note the bridge would not pass the signal on.
@@ -418,6 +444,11 @@ class ProcessReplica:
                 finally:
                     ready.cancel()
                     ended.cancel()
+        if self._spec.kept and bridge_process.lives():
+            # The grace was the program's: its last batch is sent all the same.
+            with suppress(TimeoutError, ProcessLookupError):
+                os.kill(bridge_process.pid, signals.SIGALRM)
+                await asyncio.wait_for(until_ended(bridge_process), LAST_BATCH_S_MAX)
         await self._kill()
 
     async def _kill(self) -> None:
@@ -568,8 +599,7 @@ class ProcessDriver:
                 "check_command",
                 "secrets",
                 "exec",
-                "data",
-                *(("freeze",) if sys.platform == "linux" else ()),
+                *(("freeze", "follow") if sys.platform == "linux" else ()),
             ),
             needs_consent="" if found else f"programs would run without a sandbox, since {why_not}",
             not_contained=not_contained(found, limits),
@@ -582,6 +612,8 @@ class ProcessDriver:
             what = spec.specification.name
             raise fault("command_missing", f"Nobody said what to run for {what}.", "Give a command.")
         check_words(command, spec.variables)
+        if spec.kept:
+            KeptFolders(spec, self._bubblewrap is not None).check()
         if self._landlock is not None and spec.listen == "unix":
             raise fault(
                 "not_supported",
@@ -661,7 +693,7 @@ class ProcessDriver:
         bundle = self._hold(spec)
         packages = await self._packages.make(bundle) if bundle is not None else None
         try:
-            group = self._groups.create(_group_name(spec.replica), spec.specification.limits, spec.cpus_given)
+            group = self._groups.create(_group_name(spec.replica), limits_of(spec), spec.cpus_given)
         except OSError as error:
             message = f"The limits of {spec.specification.name} could not be set: {error}."
             raise fault("limits_failed", message, retryable=True) from error
@@ -685,11 +717,17 @@ class ProcessDriver:
             status, *logs = (_open_fresh(held, path) for path in (place.status, *place.logs))
             config = held.enter_context(_config_file(place))
             freezing = group.freezing(held)
-            passed = Inherited(listener.fileno(), status, tuple(logs), control.fileno(), freezing)
+            folders = KeptFolders(spec, self._bubblewrap is not None) if spec.kept else None
+            kept = (
+                (held.enter_context(listen_on(place.follower)).fileno(), folders.take(held))
+                if folders
+                else ()
+            )
+            passed = Inherited(listener.fileno(), status, tuple(logs), control.fileno(), freezing, kept)
             told = bridge_config(spec, place, passed, packages, self._bubblewrap or self._landlock)
             config.write(msgspec.json.encode(told))
             config.seek(0)
-            inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno()]
+            inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *kept]
             inherited += [file for file in (freezing or {}).values() if isinstance(file, int)]
             read, write = (
                 held.enter_context(os.fdopen(fd, mode))
@@ -705,8 +743,9 @@ class ProcessDriver:
                 inherited.append(write.fileno())
                 artifact = check_artifact(spec.artifact)
                 door = Path(spec.group.socket).parent if spec.group is not None else None
+                mounts = folders.mounts if folders else []
                 command = self._bubblewrap.bridge_command(
-                    artifact, place.scratch, write.fileno(), system_calls, door, packages, spec.data
+                    artifact, place.scratch, write.fileno(), system_calls, door, packages, mounts
                 )
             errors = _open_fresh(held, place.path / LAUNCH_ERRORS)
             child = subprocess.Popen(

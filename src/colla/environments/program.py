@@ -469,8 +469,8 @@ class Replica:
     async def delete(self, data: bool) -> None:
         """Kill what runs and forget everything; what outlives replicas only if `data` goes, too."""
         await self.stop("SIGTERM", 0)
-        for path in self.record.spec.data.values() if data else ():
-            await asyncio.to_thread(remove_tree, Path(path))
+        if data and self.record.spec.kept:
+            await asyncio.to_thread(remove_tree, Path(self.record.spec.kept))
         await asyncio.to_thread(self.place.delete)
 
     async def detach(self) -> None:
@@ -572,8 +572,6 @@ class Program:
                 )
             if spec.secrets and "secrets" not in self._driver.info.capabilities:
                 raise fault("not_supported", "This environment runs nothing that could read secrets.")
-            if spec.data and "data" not in self._driver.info.capabilities:
-                raise fault("not_supported", "What replicas of this environment write does not outlive them.")
             if spec.kept and "follow" not in self._driver.info.capabilities:
                 raise fault(
                     "not_supported",

@@ -48,7 +48,6 @@ CAPABILITIES: Final[dict[str, str]] = {
     "exec": "a command can be run beside a replica's program, as isolated as that",
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program can be held still for a moment, with all that it has started",
-    "data": "a replica's program can be given folders that outlive it",
     "follow": "what a replica's program keeps is laid before it starts and followed while it runs",
     "secrets": "variables that are secret reach a replica's program, no log or command line, and no file of the environment",
 }
@@ -161,13 +160,10 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     group: GroupAccess | None = None
     """Through it lie also the ways to what the service `uses`: a port of the program's loopback for each service, told in
     `COLLA_USES_NAME`, and an HTTP proxy to the Internet, told in `HTTPS_PROXY` and `HTTP_PROXY`."""
-    data: dict[str, str] = {}
-    """Folders that outlive it, by where its program finds them: their absolute paths on this computer. `COLLA_DATA` tells the first
-    one, which is elsewhere where the environment cannot show folders in other places. Capability `data`."""
     kept: str = ""
     """Absolute path of the folder in which the environment has what the specification `keeps`: the same for each replica of the service
     on this computer, of which one runs at a time. The caller never looks into it, but speaks to the follower (call `follow`), and the
-    program starts only once it has. Capability `follow`."""
+    program starts only once it has. `COLLA_DATA` tells it where the first of its folders is. Capability `follow`."""
     labels: dict[str, str] = {}
     """Whatever the caller wants to know again of it; the environment gives it back and understands nothing of it."""
 
@@ -440,7 +436,7 @@ def _calls() -> dict[str, Call]:
         Call(name="inspect", method="GET", path=one, answer=ReplicaStatus, summary="One replica"),
         Call(name="stop", method="POST", path=f"{one}/stop", body=StopRequest, answer=ReplicaStatus, summary="Signal, grace, then the whole tree is killed; answers when it ended"),
         Call(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), answer=ReplicaStatus, summary="Answers when the replica ended or the time is over"),
-        Call(name="delete", method="DELETE", path=one, query=("data",), answer=Nothing, summary="Kill what runs and forget the replica, its logs included; with `data` also what is in its folders that outlive it"),
+        Call(name="delete", method="DELETE", path=one, query=("data",), answer=Nothing, summary="Kill what runs and forget the replica, its logs included; with `data` also the folder `kept`"),
         Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to the program, nothing more"),
         Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside the program; its output as it comes"),
         Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Hold the program still until the caller hangs up"),

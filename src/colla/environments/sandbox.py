@@ -31,9 +31,8 @@ import shutil
 import struct
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from colla.environments.bridge import fence, main
@@ -243,12 +242,12 @@ class Bubblewrap:
         command += ["--ro-bind", str(bridge_folder()), BRIDGE]
         if door is not None and door.is_dir():
             command += ["--ro-bind", str(door), GROUP]
-        for option, path, shown_as in more:
-            command += [option, str(path), shown_as]
-        command += ["--remount-ro", "/run"]
         command += ["--ro-bind", str(artifact), APP, "--bind", str(scratch), SCRATCH]
         if (scratch / "tmp").is_dir():
             command += ["--bind", str(scratch / "tmp"), "/tmp"]
+        for option, path, shown_as in more:
+            command += [option, str(path), shown_as]
+        command += ["--remount-ro", "/run"]
         # Last: what is mounted over a folder above one of them, as /tmp, would hide it.
         for folder in interpreter_folders():
             command += ["--ro-bind", str(folder), str(folder)]
@@ -262,11 +261,11 @@ class Bubblewrap:
         filter_fd: int | None,
         door: Path | None = None,
         packages: Path | None = None,
-        data: Mapping[str, str] = MappingProxyType({}),
+        kept: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """The command up to the arguments of the bridge. `data` are folders to write, by where they are shown."""
+        """The command up to the arguments of the bridge. `kept` are the mounts for what its program keeps."""
         more = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
-        more += [("--bind", Path(path), shown_as) for shown_as, path in data.items()]
+        more += kept
         command = self.arguments(artifact, scratch, door, more)
         command += ["--info-fd", str(info_fd)]
         if filter_fd is not None:
@@ -360,6 +359,13 @@ class Landlock:
             "filter": self._calls.hex(),
         }
 
+    @staticmethod
+    def of_follower(programs: dict[str, Any], kept: str) -> dict[str, Any]:
+        """Given the program's fence, that of the follower of the folder `kept`."""
+        calls = filter_program(os.uname().machine, alone=True, sockets=False)
+        assert calls is not None
+        return programs | {"write": [kept], "connect": False, "ways": [], "filter": calls.hex()}
+
 
 # -- the filter of system calls -------------------------------------------------------------------------------
 
@@ -446,10 +452,10 @@ def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> 
     return struct.pack("=HBBI", code, if_true, if_false, value)
 
 
-def filter_program(machine: str, alone: bool = False) -> bytes | None:
+def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> bytes | None:
     """The filter for this kind of processor (`os.uname().machine`), or None for kinds not listed here.
 
-    `alone`: for a program beside Landlock, without namespaces of its own.
+    `alone`: for a program beside Landlock, without namespaces of its own. Its follower opens no `sockets` at all.
     """
     numbers = ARCHITECTURES.get(machine)
     if numbers is None:
@@ -468,7 +474,7 @@ def filter_program(machine: str, alone: bool = False) -> bytes | None:
         program += [_instruction(JUMP_EQUAL, number, 0, 1), refuse]
     program += [_instruction(JUMP_EQUAL, CLONE3, 0, 1), _instruction(RETURN, ERRNO | errno.ENOSYS)]
     for name, number in ARGUED[machine].items() if alone else ():
-        judged = _judgement(name, refuse)
+        judged = _judgement(name, refuse) if sockets or name != "socket" else [refuse]
         program += [_instruction(JUMP_EQUAL, number, 0, len(judged)), *judged]
     program += [
         _instruction(JUMP_EQUAL, CLONE[machine], 0, 3),

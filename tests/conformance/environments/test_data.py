@@ -1,4 +1,4 @@
-"""What services that keep data need: folders that outlive replicas, and a program that stands still while its bridge goes on."""
+"""What services that keep data need: a program that stands still while its bridge goes on."""
 
 from __future__ import annotations
 
@@ -13,28 +13,13 @@ from colla.environments.conformance.subject import replica_spec
 from colla.environments.control_groups import ControlGroups
 from colla.environments.process import ProcessDriver
 from colla.environments.program import Driver
-from colla.environments.protocol import EnvironmentFault, ExecRequest, FreezeRequest, ReplicaSpec
+from colla.environments.protocol import EnvironmentFault, FreezeRequest, ReplicaSpec
 from colla.environments.runtime import Place, Record, RuntimeFolder
 from colla.model.service import Limits
 
-COUNT = "i=0; (while :; do echo >> $COLLA_DATA/child; done) & while :; do i=$((i+1)); echo $i > $COLLA_DATA/count; done"
+COUNT = "i=0; (while :; do echo >> $HOME/child; done) & while :; do i=$((i+1)); echo $i > $HOME/count; done"
 """Two processes that write without a pause."""
 UNIFIED = Path("/sys/fs/cgroup/unified")
-
-
-@pytest.mark.asyncio(loop_scope="module")
-async def test_what_a_program_writes_outlives_it(programs, get):
-    kept = programs.folder / "kept"
-    kept.mkdir(exist_ok=True)
-    for number in range(2):
-        spec = programs.spec(data={"/data": str(kept)})
-        await programs.ready(spec)
-        script = f"echo {number} >> $COLLA_DATA/all; echo $COLLA_DATA"
-        run = programs.client.exec(spec.replica_id, ExecRequest(command=("/bin/sh", "-c", script)))
-        said = "".join([line.text async for line in run]).strip()
-        assert said == ("/data" if programs.kind == "process-bubblewrap" else str(kept))
-        await programs.client.delete(spec.replica_id)
-    assert (kept / "all").read_text() == "0\n1\n"
 
 
 def ways() -> dict[str, ControlGroups]:
@@ -59,16 +44,14 @@ async def test_a_program_stands_still_and_its_bridge_goes_on(way, isolation, bub
     driver._groups = ways()[way]
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "file").touch()
-    kept = tmp_path / "kept"
-    kept.mkdir()
     spec = replica_spec(
         tmp_path / "app",
         name="garden",
         replica="ab" * 16,
         command=("/bin/sh", "-c", COUNT),
-        data={"/data": str(kept)},
         limits=Limits(),
     )
+    kept = folder.place(spec.replica_id).scratch / "home"
     replica = await launched(driver, folder.place(spec.replica_id), spec)
     try:
         while not (kept / "count").exists() or not (kept / "child").exists():  # noqa: ASYNC110

@@ -9,7 +9,7 @@ The bridge has one for a program, the runner of containers one for all of a hous
 
 Invariant: whatever becomes of the follower, nothing is held still for longer than `FREEZE_S_MAX`.
 
-They talk in lines. The follower says `laid`, `failed WHY` or `done`, and asks `pids`, `freeze` and `thaw` (answered `1` if all stood
+They talk in lines. The follower says `laid`, `failed WHY` or `done`, and asks `open` (which files they could write to), `freeze` and `thaw` (answered `1` if all stood
 still until then). The end of its standard input tells it that the programs have ended.
 """
 
@@ -25,7 +25,9 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from typing import Final, NotRequired, Protocol, TypedDict
+from typing import Any, Final, NotRequired, Protocol, TypedDict
+
+from .watching import open_to_writes
 
 FREEZE_S_MAX: Final = 1.0
 LAST_BATCH_S_MAX: Final = 120.0
@@ -50,15 +52,15 @@ class Kept(TypedDict):
     """For some of `folders`, a folder of this computer of which it begins as a copy if the state does not have it yet."""
     artifact: NotRequired[str]
     """The deployed folder, where the program runs in a copy of it, at `changes.APP` in the tree."""
-    filter: NotRequired[str]
-    """A filter of system calls, in hexadecimal digits, behind which the follower puts itself."""
+    fence: NotRequired[dict[str, Any]]
+    """Behind which the follower puts itself (`fence.fence_in`)."""
 
 
 class Programs(Protocol):
     """All that write into the kept folders. Called from the escort's thread, also before they start and after they have ended."""
 
     def pids(self) -> Sequence[int]:
-        """All their processes, as the follower's /proc numbers them. Asked for each answer that is held: it has to be quick."""
+        """All their processes. Asked for each answer that is held: it has to be quick."""
 
     def freeze(self, until: float) -> bool:
         """Hold all of them still; whether nothing moves any more. Tried until then (monotonic)."""
@@ -155,8 +157,8 @@ class Escort:
 
     def _answer(self, said: str) -> str:
         word, _, rest = said.partition(" ")
-        if word == "pids":
-            return " ".join(map(str, self._programs.pids()))
+        if word == "open":
+            return json.dumps(list(open_to_writes(self._programs.pids()).items()))
         if word == "freeze" and self._frozen_until is None:
             self._frozen_until = time.monotonic() + FREEZE_S_MAX
             return "1" if self._programs.freeze(self._frozen_until) else ""

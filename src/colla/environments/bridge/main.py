@@ -9,10 +9,11 @@ goes on, and its end is known, whatever happens to the environment or the agent.
 - opens a port of the loopback for each thing that the program may reach (`Way`);
 - writes the program's lines to two log segments of bounded size, numbered and dated;
 - passes signals on to the program's process group: as first process of a PID namespace it can be signalled
-  where the program, without a handler of its own, could not;
+  where the program, without a handler of its own, could not; SIGALRM is passed on as SIGKILL;
 - fences the program in where there is no sandbox around both of them (`fence`);
 - runs commands beside the program, and holds it still for a moment, when the environment asks for it (`Request`);
 - measures what the program writes into its scratch folder and ends it when that is too much (`Room`);
+- has what the program keeps laid before its start, and followed to its end (`Keeping`);
 - reaps orphans and leaves no process behind when the program ends.
 
 Notes are JSON lines in the status file: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent": [port]}, {"check": text},
@@ -25,6 +26,7 @@ It runs as a package of its own, with nothing else of colla in sight.
 # ruff: noqa: PTH116, PTH123, PTH208
 from __future__ import annotations
 
+import _thread
 import contextlib
 import errno
 import json
@@ -36,6 +38,7 @@ import socket
 import stat
 import sys
 import time
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from .finding import Finder
@@ -72,6 +75,7 @@ class Bridge:
         self.freezer = Freezer(config["group"])
         self.requests = Requests(self)
         self.room = Room(config)
+        self.keeping: Keeping | None = None
         self.ways = [Way(self, way) for way in config["ways"]]
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.ways]
@@ -79,7 +83,7 @@ class Bridge:
         for fd in (self.signals, wake):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        for number in (*FORWARDED, signal.SIGCHLD):
+        for number in (*FORWARDED, signal.SIGCHLD, signal.SIGALRM):
             signal.signal(number, lambda *_: None)
         self.selector.register(self.signals, selectors.EVENT_READ, self.on_signals)
 
@@ -136,7 +140,7 @@ class Bridge:
         for number in os.read(self.signals, 256):
             if number != signal.SIGCHLD and self.program_status is None:
                 with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self.program, number)
+                    os.killpg(self.program, signal.SIGKILL if number == signal.SIGALRM else number)
         self.reap()
 
     def reap(self) -> None:
@@ -200,6 +204,8 @@ class Bridge:
 
     def run(self) -> NoReturn:
         """Serve until the program has ended; exits as it did."""
+        if "kept" in self.config:
+            self.keeping = Keeping(self)
         self.launch()
         pause: float | None = None if self.config["listen"] == "fds" else POLL_FIRST_S
         give_up_at = time.monotonic() + self.config["start_period_s"]
@@ -241,6 +247,8 @@ class Bridge:
                 left -= count
             if output.rest:
                 self.log.write(output.stream, output.rest)
+        if self.keeping is not None:
+            self.keeping.escort.end()
         code = os.waitstatus_to_exitcode(status)
         if code < 0:
             self.note(exited=None, signal=-code)
@@ -476,7 +484,7 @@ class Request:
         """Do what was asked for. Raises when that makes no sense."""
         if "freeze_s" in wanted:
             self.until = time.monotonic() + min(float(wanted["freeze_s"]), FREEZE_S_MAX)
-            if any(request.freezes for request in self.requests.open):
+            if not self.bridge.freezer.turn.acquire(blocking=False):
                 raise ValueError("it is held still already")
             self.freezes = True
             if not self.bridge.freezer.freeze(self.until):
@@ -516,6 +524,7 @@ class Request:
         """Hang up, also on what still holds the connection as its output."""
         if self.freezes:
             self.bridge.freezer.thaw()
+            self.bridge.freezer.turn.release()
         self.bridge.selector.unregister(self.connection)
         self.requests.open.remove(self)
         with contextlib.suppress(OSError):
@@ -533,6 +542,8 @@ class Freezer:
     def __init__(self, group: dict[str, Any] | None) -> None:
         self.group = group
         self.stopped: list[int] = []
+        self.turn = _thread.allocate_lock()
+        """Held from before `freeze` until after `thaw`."""
         for name in ("enter", "freeze", "state"):
             if group:
                 os.set_inheritable(group[name], False)
@@ -550,7 +561,7 @@ class Freezer:
             os.pwrite(self.group["freeze"], self.group["on"].encode(), 0)
             return self.group["frozen"].encode() in os.pread(self.group["state"], 4096, 0)
         # Whoever runs may start others meanwhile: only when all stand still there is nobody else.
-        moving = [pid for pid, state in descendants().items() if state not in "TtZX"]
+        moving = [pid for pid in descendants() if moves(pid)]
         for pid in moving:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
@@ -565,6 +576,66 @@ class Freezer:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
         self.stopped.clear()
+
+
+def moves(pid: int) -> bool:
+    """Whether any of its threads does: each stops by itself, once its write is done."""
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/stat", "rb") as file:
+                if file.read().rpartition(b") ")[2][:1] not in b"TtZX":
+                    return True
+    return False
+
+
+# -- what it keeps --------------------------------------------------------------------------------------------
+
+
+KEPT_FILES_MAX = 1_000_000
+
+
+class Keeping:
+    """The program, as the escort of its follower needs it (`escort.Programs`). Once this is made, the data are laid."""
+
+    def __init__(self, bridge: Bridge) -> None:
+        from .escort import Escort
+
+        self.bridge, config = bridge, bridge.config
+        self.has_turn = False
+        for file in config["kept_files"]:
+            os.set_inheritable(file, False)
+        self.escort = Escort(config["kept"], config["kept_files"][0], self)
+        OURS.append(lambda: self.escort.pid)
+        if not self.escort.until_laid():
+            bridge.note(failed=self.escort.problem)
+            sys.exit(127)
+        if bridge.room.bytes_max:
+            _thread.start_new_thread(self.measure, ())
+
+    def measure(self) -> None:
+        """What is ignored, or more than may be kept, has as much room as a scratch folder. There may be too many files for the loop."""
+        kept = self.bridge.config["kept"]
+        bytes_max = kept["bytes_max"] + self.bridge.room.bytes_max
+        room = Room({"scratch": [kept["root"]], "scratch_bytes_max": bytes_max}, KEPT_FILES_MAX)
+        while not (found := room.step())[1]:
+            time.sleep(found[0] or 0.0)
+        self.abandon(f"it wrote {found[1]} into the folders that it keeps")
+
+    def pids(self) -> list[int]:
+        return list(descendants())
+
+    def freeze(self, until: float) -> bool:
+        self.has_turn = self.bridge.freezer.turn.acquire(timeout=max(0.0, until - time.monotonic()))
+        return self.has_turn and self.bridge.freezer.freeze(until)
+
+    def thaw(self) -> None:
+        if self.has_turn:
+            self.bridge.freezer.thaw()
+            self.bridge.freezer.turn.release()
+
+    def abandon(self, why: str) -> None:
+        self.bridge.note(overfull=why)
+        os.kill(os.getpid(), signal.SIGALRM)
 
 
 # -- connections ----------------------------------------------------------------------------------------------
@@ -743,7 +814,8 @@ BLOCK_BYTES = 512
 class Room:
     """What is left of it; asked by the loop."""
 
-    def __init__(self, config: dict[str, Any]) -> None:
+    def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
+        self.files_max = files_max or FILES_MAX
         self.folders: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + PAUSE_S
@@ -785,8 +857,8 @@ class Room:
             with contextlib.suppress(OSError), os.scandir(folder) as entries:
                 for entry in entries:
                     files += 1
-                    if files > FILES_MAX:
-                        return f"more than {FILES_MAX} files"
+                    if files > self.files_max:
+                        return f"more than {self.files_max} files"
                     with contextlib.suppress(OSError):
                         written += entry.stat(follow_symlinks=False).st_blocks * BLOCK_BYTES
                         if entry.is_dir(follow_symlinks=False):
@@ -830,10 +902,12 @@ def deleted_bytes(folders: list[str]) -> int:
 
 
 KILL_PASSES_MAX = 100
+OURS: list[Callable[[], int]] = []
+"""Tell children that are not the program's: the follower."""
 
 
 def descendants() -> dict[int, str]:
-    """Every process below this one with the letter of its state, from /proc; empty where there is none."""
+    """Every process below this one but `OURS`, with the letter of its state, from /proc; empty where there is none."""
     known: dict[int, tuple[str, int]] = {}
     with contextlib.suppress(OSError):
         for name in os.listdir("/proc"):
@@ -841,6 +915,8 @@ def descendants() -> dict[int, str]:
                 with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
                     state, parent = file.read().rpartition(b")")[2].split()[:2]
                     known[int(name)] = state.decode(), int(parent)
+    for ours in OURS:
+        known.pop(ours(), None)
     below: dict[int, str] = {}
     frontier = [os.getpid()]
     while frontier:

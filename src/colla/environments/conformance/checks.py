@@ -12,7 +12,7 @@ import signal
 import stat
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -20,6 +20,8 @@ import aiohttp
 import msgspec
 import psutil
 
+from colla.environments.bridge.changes import FILE, FOLDER, Ended, Entry, Pages
+from colla.environments.conformance.node_side import NodeSide
 from colla.environments.conformance.subject import ANSWER_S, PATIENCE_S, Subject
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
@@ -39,7 +41,7 @@ from colla.environments.protocol import (
     UnixEndpoint,
 )
 from colla.model.ids import ReplicaId
-from colla.model.service import HealthCheck, Limits
+from colla.model.service import HealthCheck, Keeps, Limits
 
 Body = Callable[[Subject], Awaitable[None]]
 
@@ -430,22 +432,33 @@ async def labels(subject: Subject) -> None:
     await subject.client.delete(spec.replica_id)
 
 
-@rule("data")
-async def data(subject: Subject) -> None:
-    """A folder that is given to a replica outlives it, and goes only if that is asked for."""
-    folder = subject.base / "kept"
-    folder.mkdir(mode=0o700)
-    (folder / "note").write_text("here")
+@rule("follow")
+async def follow(subject: Subject) -> None:
+    """A program that keeps data starts only once they are laid. Its follower answers marks, compares by hash with whoever comes
+    anew, and says when the program has ended. The folder outlives the replica, and goes only if that is asked for."""
+    kept, note = subject.base / "kept", b"data/note"
     for asked in (False, True):
-        spec = subject.spec(data={"/data": str(folder)})
-        await subject.ready(spec)
+        node = NodeSide(PATIENCE_S)
+        node.apply([Entry(b"data", FOLDER, 0o755), Entry(note, FILE, size=4), Pages(note, 0, b"here")])
+        spec = subject.spec(kept=str(kept), keeps=Keeps())
+        await subject.client.start(spec)
+        socket = await subject.client.follow(spec.replica_id)
+        expect((await subject.client.wait(spec.replica_id, STILL_S)).phase, "starting", "its phase before")
+        with closing(node):
+            await asyncio.to_thread(node.connect, socket)
+            await subject.event(spec.replica, ReplicaReady)
+            expect(await asyncio.to_thread(node.mark), "", "the problem of a mark")
+            expect(node.pages_bytes, 4, "bytes that have changed, those that were laid included")
+        node.contents[note][:] = b"lost"
+        with closing(node):
+            await asyncio.to_thread(node.connect, socket)
+            await asyncio.gather(
+                asyncio.to_thread(node.hear_until, Ended), subject.client.stop(spec.replica_id, 5.0)
+            )
+        expect(node.contents.get(note), b"here", "what it has sent to a node that had something else")
+        await refused(subject.client.follow(spec.replica_id), "not_running")
         await subject.client.delete(spec.replica_id, data=asked)
-        left = [path.name for path in folder.glob("*")]
-        expect(
-            left,
-            [] if asked else ["note"],
-            f"what is left when that {'was' if asked else 'was not'} asked for",
-        )
+        expect(kept.exists(), not asked, "whether the folder is left")
 
 
 @rule("freeze")

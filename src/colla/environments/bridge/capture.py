@@ -1,0 +1,506 @@
+"""Turns what running programs write into batches of changes. Standard library only.
+
+Invariant: at each `Cut` the node has what `kill -9` of all programs would have left at one moment, but that a followed database has
+its WAL laid over it. Between cuts anything may be sent, also torn: the ledger says what the node has, and whatever was touched after
+it was read is read again.
+
+Commits of followed databases need no pause. For anything else: send ahead while the programs run; hold them still; put aside the
+little that was touched since, and note how far each database is; let them go on; send that. Nothing is hashed or sent in a pause.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import heapq
+import json
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from typing import Final
+
+from .changes import (
+    BLOCK_BYTES,
+    ENTRIES_MAX,
+    FILE,
+    FOLDER,
+    HASH_BYTES,
+    PAGE_BYTES,
+    Change,
+    Condition,
+    Cut,
+    Entry,
+    Gone,
+    Message,
+    Pages,
+    blocks_in,
+    hash_of,
+    is_path,
+)
+from .escort import FREEZE_S_MAX
+from .tree import (
+    MISSING,
+    SQLITE,
+    Known,
+    Ledger,
+    Scope,
+    Tree,
+    database_of,
+    is_young,
+    parent_of,
+    shown,
+    stamp_of,
+    unless_missing,
+)
+from .wal import LONG_FRAMES, VERSIONS, WAL, Database, Head, Lost, page_bytes
+from .watching import DOUBTED, MAPPED, OPEN, WRITTEN, Watch, dates_mapped_writes
+
+TEND_S, TEND_LONG_S = 0.05, 0.01
+"""How often databases are seen to while they are written, and while a WAL is about to start anew."""
+PASSES_MAX: Final = 4
+SHORT_PASS_S: Final = 0.1
+"""Sending ahead is repeated only after a pass that took longer: much may have been written meanwhile."""
+TOUCHED_MAX: Final = 100_000
+DATABASES_MAX: Final = 128
+"""Further ones go by cuts."""
+OPENED_LATELY_S: Final = 2.0
+LARGE_BYTES: Final = 4 << 20
+"""A mapped file of this size is synced, if that spares reading it while nobody writes."""
+ASIDE_STEP_BYTES, ASIDE_KEPT_BYTES = 8 << 20, 64 << 20
+GIVEN_UP_MAX: Final = 5
+"""Cuts in a row, until those who wait are told."""
+ZEROS: Final = bytes(BLOCK_BYTES)
+
+
+@dataclasses.dataclass
+class Pause:
+    """What is gathered while the programs stand still."""
+
+    until: float
+    later: list[Callable[[], None]] = dataclasses.field(default_factory=list)
+    aside_bytes: int = 0
+
+
+class Capture:
+    """For one connection of the node. Everything raises `OSError` when the disk fails, and what `send` raises."""
+
+    def __init__(
+        self,
+        tree: Tree,
+        scope: Scope,
+        ledger: Ledger,
+        bytes_max: int,
+        send: Callable[[Message], None],
+        ask: Callable[[str], str],
+    ) -> None:
+        """`ask` asks the escort."""
+        self._tree, self._scope, self._ledger, self._bytes_max = tree, scope, ledger, bytes_max
+        self._send, self._ask = send, ask
+        self.watch = Watch()
+        self._touched = {b"": DOUBTED}
+        self._open: dict[int, int] = {}
+        self.databases: dict[bytes, Database] = {}
+        self._aside = tempfile.TemporaryFile(dir=tree.root)  # noqa: SIM115
+        self._pause: Pause | None = None
+        self._begun = True
+        """Whether a batch waits for its cut."""
+        self._needs_pause = False
+        self._tended_at = self.stirred_at = time.monotonic()
+        self.pause_s = self.paused_at = 0.0
+        """Of the last pause."""
+        self._given_up = 0
+        self._largest = Entry(b"", FILE)
+        """Of the files that were put aside in it."""
+        self._too_much: set[bytes] = set()
+        self._unreadable: set[bytes] = set()
+        self._not_followed: dict[bytes, str] = {}
+
+    def close(self) -> None:
+        for database in self.databases.values():
+            database.close()
+        self.watch.close()
+        self._aside.close()
+
+    # --- for people --------------------------------------------------------------------------------------
+
+    @property
+    def problem(self) -> str:
+        """Why no cut can be expected."""
+        if self._too_much:
+            return (
+                f"It holds more than it may keep ({self._bytes_max:,} bytes in {ENTRIES_MAX:,} files), so that nothing new is saved."
+                " Raise bytes_max in [keeps], or name what is not worth keeping in ignore."
+            )
+        if self._given_up >= GIVEN_UP_MAX:
+            most = f", most of all {shown(self._largest.path)}" if self._largest.size else ""
+            return (
+                f"What it writes without a rest cannot be copied in a pause of {FREEZE_S_MAX:g} s{most}, so that nothing new is saved."
+                " Name that in ignore of [keeps] if it is not worth keeping, or run it on a faster computer."
+            )
+        return ""
+
+    @property
+    def condition(self) -> Condition:
+        others = [
+            f"{shown(path)} {why}"
+            for path, why in self._not_followed.items()
+            if path in self._ledger.known and path not in self.databases
+        ]
+        reasons = [f"{shown(path)} is followed commit by commit" for path in self.databases][:3] + others[:3]
+        if self.watch.blind:
+            reasons.append("each cut looks at all files, since this computer's fs.inotify limits are too low")
+        trouble = self.problem
+        if self._unreadable and not trouble:
+            trouble = f"{shown(min(self._unreadable))} is not saved: let the program make it readable, or its path shorter."
+        return Condition(
+            "sqlite" if self.databases else "cuts",
+            "; ".join(reasons) or "it has written to no SQLite database",
+            trouble,
+        )
+
+    def _explain(self, path: bytes, header: bytes) -> None:
+        """A database has changed, and was not followed."""
+        why = "is not kept open by its program, or is locked for that alone"
+        if page_bytes(header) < PAGE_BYTES:
+            why = "has pages below 4 KiB"
+        elif header[VERSIONS] != WAL:
+            why = "has a rollback journal: its program asks for that, or has made it since its start"
+        if len(self._not_followed) < DATABASES_MAX:
+            self._not_followed[path] = why
+
+    # --- cuts --------------------------------------------------------------------------------------------
+
+    def cut(self, pause_from: float = 0.0, *, alone: bool = False) -> bool:
+        """Send all that is written by now; whether that has ended in a cut, or there was nothing. No pause begins before `pause_from`
+        (monotonic), and none if the programs have ended (`alone`)."""
+        self._notice_silent()
+        for number in range(PASSES_MAX):
+            began = time.monotonic()
+            self._pass()
+            at_one_moment = not self.tend() or len(self.databases) <= 1 or not self.tend()
+            if at_one_moment and not self._touched and not self._too_much:
+                unseen = self.watch.blind or MAPPED in self._open.values()
+                if alone or not self._begun or not (self._needs_pause or unseen):
+                    return self._end_batch(0.0)
+                break
+            if not alone and (number or not self._too_much) and time.monotonic() - began < SHORT_PASS_S:
+                break
+        return not self._too_much and time.monotonic() >= pause_from and self._cut_in_a_pause()
+
+    def _cut_in_a_pause(self) -> bool:
+        began = time.monotonic()
+        pause = self._pause = Pause(began + FREEZE_S_MAX)
+        self._largest = Entry(b"", FILE)
+        heads = {}
+        try:
+            if self._ask("freeze"):
+                for database in list(self.databases.values()):
+                    with self._unless_lost(database):
+                        heads[database] = database.look()
+                self._notice_silent()
+                self._pass()
+                self._notice()
+                whole = not self._touched
+            else:
+                whole = False
+        finally:
+            self._pause = None
+            stood_still = self._ask("thaw")
+            self.paused_at = time.monotonic()
+            self.pause_s = self.paused_at - began
+        for database in [each for each in self.databases.values() if each in heads]:
+            with self._unless_lost(database):
+                self._send_commits(database, heads[database])
+        for step in pause.later:
+            step()
+        if os.fstat(self._aside.fileno()).st_size > max(ASIDE_KEPT_BYTES, 4 * pause.aside_bytes):
+            self._aside.truncate(ASIDE_KEPT_BYTES)
+        if whole and stood_still and len(heads) == len(self.databases) and not self._too_much:
+            return self._end_batch(self.pause_s)
+        self._given_up += self.pause_s >= FREEZE_S_MAX
+        return False
+
+    def _end_batch(self, pause_s: float) -> bool:
+        if self._begun:
+            self._send(Cut(round(pause_s * 1e6)))
+        self._begun = self._needs_pause = False
+        self._given_up = 0
+        return True
+
+    def _change(self, change: Change) -> None:
+        self._begun = self._needs_pause = True
+        if self._pause is None:
+            self._send(change)
+        else:
+            self._pause.later.append(partial(self._send, change))
+
+    # --- what was touched --------------------------------------------------------------------------------
+
+    def _touch(self, path: bytes, much: int) -> None:
+        if len(self._touched) >= TOUCHED_MAX:
+            path, much = b"", DOUBTED
+        self._touched[path] = max(much, self._touched.get(path, 0))
+
+    def _notice(self) -> None:
+        for path, much in self.watch.touched():
+            if not path or self._scope.keeps(path):
+                self.stirred_at = time.monotonic()
+                if database_of(path) not in self.databases:
+                    self._touch(path, much)
+
+    def _notice_silent(self) -> None:
+        """Also what inotify does not tell."""
+        self._notice()
+        if self.watch.blind:
+            self._touch(b"", DOUBTED)
+        elif not (self._open or self._pause) and time.monotonic() - self.watch.opened_at > OPENED_LATELY_S:
+            return
+        before = self._open
+        self._open = {
+            inode: much for inode, much in json.loads(self._ask("open")) if inode in self._ledger.names
+        }
+        for inode, much in (*before.items(), *self._open.items()):
+            for path in self._ledger.names.get(inode, ()):
+                self._touch(path, DOUBTED if much == MAPPED and self._ledger.known[path].synced else much)
+        self._notice()  # What was closed meanwhile.
+
+    def _pass(self) -> None:
+        """Look once at all that was touched, folders before what they hold."""
+        due, self._touched = dict.fromkeys(self._too_much, WRITTEN) | self._touched, {}
+        self._too_much = set()
+        order = sorted(due)
+        while order:
+            path = heapq.heappop(order)
+            much = max(due[path], self._touched.pop(path, 0))
+            if self._pause is not None and time.monotonic() > self._pause.until:
+                self._touch(path, much)
+                continue
+            for other, more in self._look_at(path, much):
+                if other not in due:
+                    heapq.heappush(order, other)
+                due[other] = max(more, due.get(other, 0))
+            self._tend_if_due()
+
+    def _look_at(self, path: bytes, much: int) -> list[tuple[bytes, int]]:
+        """Make the node's equal to what is there. Returns what has to be looked at in turn."""
+        if path in self._unreadable:
+            self._unreadable.remove(path)
+            much = WRITTEN
+        if not path:
+            return self._look_into(path)
+        # What lies in a folder that the node does not have yet is seen with that.
+        if self._ledger.kind_of(parent_of(path)) != FOLDER or database_of(path) in self.databases:
+            return []
+        try:
+            return self._compare(path, much)
+        except PermissionError:
+            if len(self._unreadable) < TOUCHED_MAX:
+                self._unreadable.add(path)
+        except OSError as error:
+            if error.errno not in MISSING:
+                raise
+            self._touch(path, WRITTEN)
+        return []
+
+    def _look_into(self, path: bytes) -> list[tuple[bytes, int]]:
+        with self._tree.open(path, os.O_DIRECTORY) as folder:
+            self.watch.add(path, folder)
+        return [(each, DOUBTED) for each in (*self._tree.below(path), *self._ledger.below.get(path, ()))]
+
+    def _compare(self, path: bytes, much: int) -> list[tuple[bytes, int]]:
+        found = self._tree.stat(path) if self._scope.keeps(path) else None
+        entry, known = self._tree.entry(path, found), self._ledger.known.get(path)
+        if entry is not None and not is_path(path):
+            raise PermissionError
+        if entry is not None and entry.kind == FILE and self._is_needless(entry):
+            entry = None
+        # It may have been written by this name, and have others.
+        inodes = {known.stamp[0] if known and known.stamp else 0, found.st_ino if found else 0}
+        others = [
+            (name, much) for inode in inodes for name in self._ledger.names.get(inode, ()) if name != path
+        ]
+        if known is not None and (entry is None or entry.kind != known.entry.kind):
+            self._drop(path)
+            known = None
+        if entry is None or found is None or not self._has_room(entry):
+            return others
+        if entry.kind == FILE:
+            if known is None or known.stamp != stamp_of(found) or much > (OPEN if known.young else DOUBTED):
+                self._read(path)
+            return others
+        if known is None or known.entry != entry:
+            self._ledger.put(Known(entry))
+            self._change(entry)
+            much = WRITTEN
+        return others + (self._look_into(path) if entry.kind == FOLDER and much > OPEN else [])
+
+    def _drop(self, path: bytes) -> None:
+        for database in [each for name, each in self.databases.items() if name.startswith(path + b"/")]:
+            self._let_go(database)
+        self._unreadable -= {name for name in self._unreadable if name.startswith(path + b"/")}
+        self._ledger.drop(path)
+        self._change(Gone(path))
+
+    def _has_room(self, entry: Entry) -> bool:
+        known = self._ledger.known.get(entry.path)
+        more_bytes = entry.size - (known.entry.size if known else 0)
+        full = known is None and len(self._ledger.known) >= ENTRIES_MAX
+        if full or (more_bytes > 0 and self._ledger.size_bytes + more_bytes > self._bytes_max):
+            self._too_much.add(entry.path if len(self._too_much) < TOUCHED_MAX else b"")
+            return False
+        return True
+
+    # --- files -------------------------------------------------------------------------------------------
+
+    @cached_property
+    def _dates_mapped_writes(self) -> bool:
+        with tempfile.TemporaryFile(dir=self._tree.root) as file:
+            return dates_mapped_writes(file.fileno())
+
+    def _read(self, path: bytes) -> None:
+        with self._tree.open(path) as file:
+            found = os.fstat(file)
+            entry = self._tree.entry(path, found)
+            assert entry is not None
+            new = Known(entry, stamp=stamp_of(found), young=is_young(found))
+            if self._pause is not None:
+                self._put_aside(new, file, self._pause)
+                return
+            if (
+                self._open.get(found.st_ino) == MAPPED
+                and entry.size >= LARGE_BYTES
+                and self._dates_mapped_writes
+            ):
+                os.fdatasync(file)
+                new.synced = True
+            self._send_file(new, file, 0, self._tend_if_due)
+
+    def _put_aside(self, new: Known, file: int, pause: Pause) -> None:
+        """Into one file that is used again and again: writing over pages is many times as fast as making new ones."""
+        aside, size, done = self._aside.fileno(), new.entry.size, 0
+        self._largest = max(self._largest, new.entry, key=lambda entry: entry.size)
+        os.lseek(aside, pause.aside_bytes, os.SEEK_SET)
+        while done < size:
+            count = os.sendfile(aside, file, done, min(ASIDE_STEP_BYTES, size - done))
+            if not count or time.monotonic() > pause.until:
+                self._touch(new.entry.path, WRITTEN)
+                return
+            done += count
+        pause.later.append(partial(self._send_file, new, aside, pause.aside_bytes, lambda: None))
+        pause.aside_bytes += -(-size // PAGE_BYTES) * PAGE_BYTES
+
+    def _send_file(self, new: Known, file: int, start: int, meanwhile: Callable[[], None]) -> None:
+        """The blocks that the node does not have so."""
+        entry, old = new.entry, self._ledger.known.get(new.entry.path)
+        if not self._has_room(entry):
+            return
+        had, had_bytes = (old.hashes, old.entry.size) if old else (bytearray(), 0)
+        self._ledger.put(new)
+        if told := old is None or old.entry != entry:
+            self._change(entry)
+        for block in range(blocks_in(entry.size)):
+            offset = block * BLOCK_BYTES
+            count = min(BLOCK_BYTES, entry.size - offset)
+            data = os.pread(file, count, start + offset).ljust(count, b"\0")
+            new.hashes += (found := hash_of(data))
+            if found != had[block * HASH_BYTES : (block + 1) * HASH_BYTES] and (
+                offset < had_bytes or data != ZEROS
+            ):
+                if not told:
+                    told = True
+                    self._change(entry)
+                self._change(Pages(entry.path, offset // PAGE_BYTES, data))
+            if told and not block and data.startswith(SQLITE):
+                self._explain(entry.path, data)
+            meanwhile()
+
+    # --- databases ---------------------------------------------------------------------------------------
+
+    def _is_needless(self, entry: Entry) -> bool:
+        """A database's index, which SQLite makes anew; its WAL if that is empty, or followed from now on."""
+        path = database_of(entry.path)
+        if (
+            not entry.path.endswith((b"-wal", b"-shm"))
+            or path == entry.path
+            or not self._tree.sqlite_header(path)
+        ):
+            return False
+        return entry.path.endswith(b"-shm") or not entry.size or self._follow(path)
+
+    def _follow(self, path: bytes) -> bool:
+        if self._pause is not None or len(self.databases) >= DATABASES_MAX or self._too_much:
+            return False
+        with contextlib.suppress(Lost), unless_missing(), contextlib.ExitStack() as undone:
+            database = Database(self._tree, path)
+            undone.callback(database.close)
+            self._notice()
+            self._look_at(path, self._touched.pop(path, DOUBTED))
+            known, found = self._ledger.known.get(path), os.fstat(database.file)
+            if known and known.stamp and known.stamp[0] == found.st_ino and not self._too_much:
+                for stale in self._ledger.known.keys() & {path + b"-journal", path + b"-shm"}:
+                    self._drop(stale)
+                self.databases[path] = database
+                undone.pop_all()
+        return path in self.databases
+
+    @property
+    def tend_s(self) -> float:
+        """How soon `tend` is wanted again while the programs write."""
+        return TEND_LONG_S if any(each.done >= LONG_FRAMES for each in self.databases.values()) else TEND_S
+
+    def _tend_if_due(self) -> None:
+        if self._pause is None and time.monotonic() - self._tended_at > TEND_S:
+            self.tend()
+
+    def tend(self) -> bool:
+        """Send what databases have committed, and get out of their programs' way. Whether there was anything."""
+        sent = False
+        for database in list(self.databases.values()):
+            with self._unless_lost(database):
+                sent |= self._send_commits(database, database.look())
+                if missed := database.make_way():
+                    sent, size = True, os.fstat(database.file).st_size
+                    self._send_pages(database, size, database.from_file(missed, size))
+                    self._send_commits(database, database.look())
+        self._notice()
+        self._tended_at = time.monotonic()
+        return sent
+
+    def _send_commits(self, database: Database, head: Head) -> bool:
+        if head.end == database.done:
+            return False
+        self._send_pages(database, head.pages * database.page_bytes, database.committed(head))
+        return True
+
+    def _send_pages(self, database: Database, size: int, pages: Iterator[tuple[int, bytes]]) -> None:
+        entry = self._tree.entry(database.path, os.fstat(database.file))
+        assert entry is not None
+        entry = dataclasses.replace(entry, size=size)
+        if not self._has_room(entry):
+            raise Lost
+        known = self._ledger.known[database.path]
+        hashes = known.hashes
+        del hashes[min(size, known.entry.size) // BLOCK_BYTES * HASH_BYTES :]
+        self._ledger.put(Known(entry, hashes))
+        self._begun = True
+        self._send(entry)
+        for offset, page in pages:
+            if (at := offset // BLOCK_BYTES * HASH_BYTES) < len(hashes):
+                hashes[at : at + HASH_BYTES] = bytes(HASH_BYTES)
+            self._send(Pages(entry.path, offset // PAGE_BYTES, page))
+
+    @contextlib.contextmanager
+    def _unless_lost(self, database: Database) -> Iterator[None]:
+        try:
+            yield
+        except (Lost, PermissionError):
+            self._let_go(database)
+
+    def _let_go(self, database: Database) -> None:
+        """Its files are files like any, until it can be followed again."""
+        del self.databases[database.path]
+        database.close()
+        for end in (b"", b"-wal", b"-journal"):
+            self._touch(database.path + end, WRITTEN)

@@ -1,0 +1,309 @@
+"""Before a program starts: makes its folders what the node says, then brings what was deployed. Standard library only.
+
+Nothing runs beside this, and nothing is synced: whatever a crash leaves is compared by hash at the next start.
+
+Where a program keeps something inside its own folder, code and data lie side by side. `DEPLOYED`, a part of the state, says what the
+deploys have brought. By it, file by file (as dpkg treats files of configuration):
+
+| in the kept folder | in the deployed one | then |
+| --- | --- | --- |
+| never there, or as a deploy brought it | new, or changed | it is brought |
+| as a deploy brought it | no more | it goes if the whole folder is kept, since old code does harm; else it stays |
+| made, changed or removed by the program; any SQLite database | whatever | it stays as it is |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import stat
+import time
+from typing import Final
+
+from .changes import (
+    APP,
+    BLOCK_BYTES,
+    FILE,
+    FOLDER,
+    LINK,
+    OWN,
+    PAGE_BYTES,
+    Change,
+    Entry,
+    Gone,
+    Inventory,
+    Malformed,
+    Pages,
+    is_path,
+)
+from .tree import Known, Ledger, Scope, Tree, database_of, is_young, parent_of, stamp_of, unless_missing
+from .wal import ROLLBACK, VERSIONS, WAL, page_bytes
+
+DEPLOYED: Final = OWN + b"/deployed"
+DEPLOYED_BYTES_MAX: Final = 64 << 20
+IN_APP: Final = APP.encode() + b"/"
+
+
+class Laying:
+    """One attempt. Everything raises `OSError`."""
+
+    def __init__(self, tree: Tree, scope: Scope) -> None:
+        self._tree, self._scope = tree, scope
+        self.ledger = Ledger()
+        self._unsettled: dict[bytes, Entry] = {}
+        """What gets its mode, owner and time at the end: until then its owner may write to it."""
+        self._strays: list[bytes] = []
+        """What is here and not kept."""
+        self._changed = False
+
+    # --- the node's state --------------------------------------------------------------------------------
+
+    def survey(self) -> Inventory:
+        """What is here."""
+        inventory = Inventory()
+        for path, found in self._tree.walk(enter=self._scope.keeps):
+            entry = self._tree.entry(path, found)
+            # Several names of one file would all change with one of them: the node lays each by itself.
+            if entry is None or not is_path(path) or (entry.kind == FILE and found.st_nlink > 1):
+                self._remove(path)
+            elif not self._scope.keeps(path):
+                self._strays.append(path)
+            else:
+                self._unlock(entry, 0o700 if entry.kind == FOLDER else 0o400)
+                hashes = self._tree.hashes(path) if entry.kind == FILE else bytearray()
+                self.ledger.put(Known(entry, hashes, stamp_of(found), is_young(found)))
+                inventory.entries[path], inventory.hashes[path] = entry, bytes(hashes)
+        return inventory
+
+    def apply(self, change: Change) -> None:
+        """Raises `Malformed` too."""
+        path = change.path
+        if not self._scope.covers(path):
+            return
+        if isinstance(change, Gone):
+            self._changed |= path == database_of(path)
+            self.ledger.drop(path)
+            self._remove(path)
+        elif isinstance(change, Pages):
+            if self.ledger.kind_of(path) != FILE:
+                raise Malformed("pages of what is no file")
+            self._changed = True
+            with self._tree.open(path, os.O_WRONLY) as file:
+                _write(file, change.data, change.first * PAGE_BYTES)
+        else:
+            if self.ledger.kind_of(path) != change.kind:
+                self.ledger.drop(path)
+            if path in self._scope.fixed and change.kind != FOLDER:
+                raise OSError(f"/{os.fsdecode(path)} is no folder in its data: keep the folder above it")
+            self._make(change)
+            self.ledger.put(Known(change))
+
+    def begin_afresh(self) -> None:
+        """The node has nothing."""
+        for path in list(self.ledger.below.get(b"", ())):
+            self.apply(Gone(path))
+
+    def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
+        """All that the node says is applied. Returns what differs in the deployed folder and was not brought."""
+        for path, known in self.ledger.known.items():
+            if known.stamp is None and known.entry.kind == FILE:
+                known.hashes = self._tree.hashes(path)
+        laid = dict(self._unsettled)
+        for path in self._strays:
+            # What is ignored may describe another state (an index, a cache); the deployed files are seen to below.
+            stays = not self._changed if self._scope.covers(path) else artifact and path.startswith(IN_APP)
+            if not stays:
+                self._remove(path)
+        for path in sorted(self._scope.fixed - self.ledger.known.keys()):
+            self._make(Entry(path, FOLDER, 0o755 if self._tree.owners else 0o700))
+            if (seed := seeds.get(os.fsdecode(path))) is not None:
+                self._seed(seed, path)
+        left = []
+        if artifact is not None:
+            with contextlib.closing(Tree(artifact)) as deployed:
+                left = self._bring(deployed)
+        for path, entry in sorted(self._unsettled.items(), reverse=True):
+            found = self._settle(entry)
+            if laid.get(path) is entry and path in self.ledger.known and found is not None:
+                self.ledger.put(
+                    Known(entry, self.ledger.known[path].hashes, stamp_of(found), is_young(found))
+                )
+        for entry in [*(known.entry for known in self.ledger.known.values()), *self._unsettled.values()]:
+            self._switch_to_wal(entry)
+        return left
+
+    def _switch_to_wal(self, entry: Entry) -> None:
+        """Two bytes of its header say so, and are all that `PRAGMA journal_mode=WAL` needs to change (sqlite.org/fileformat2.html)."""
+        if (
+            not entry.size
+            or entry.size % PAGE_BYTES
+            or not entry.mode & stat.S_IWUSR
+            or not self._scope.keeps(entry.path)
+        ):
+            return
+        with contextlib.suppress(PermissionError):  # What the program has locked away goes by cuts.
+            header = self._tree.sqlite_header(entry.path)
+            if header[VERSIONS] != ROLLBACK or page_bytes(header) < PAGE_BYTES:
+                return
+            if not any(self._tree.stat(entry.path + end) for end in (b"-journal", b"-wal")):
+                with self._tree.open(entry.path, os.O_WRONLY) as file:
+                    _write(file, WAL, VERSIONS.start)
+
+    # --- what was deployed -------------------------------------------------------------------------------
+
+    def _seed(self, seed: str, folder: bytes) -> None:
+        with unless_missing(), contextlib.closing(Tree(seed, self._tree.owners)) as source:
+            if self._tree.owners:
+                self._copy(source, b"", folder)
+            for path, _ in source.walk():
+                self._copy(source, path, folder + b"/" + path)
+
+    def _bring(self, deployed: Tree) -> list[bytes]:
+        noted = self._read_deployed()
+        brought, left, copied = dict(noted or {}), [], set()
+        wanted = {IN_APP + path: _fingerprint(deployed, path) for path, _ in deployed.walk()}
+        self._take_away(wanted, brought)
+        for path, new in wanted.items():
+            kept, was = self._scope.keeps(path), brought.get(path)
+            if (
+                path in self._scope.fixed
+                or (kept and new == was)
+                or _fingerprint(self._tree, parent_of(path)) != "/"
+            ):
+                continue
+            here, database = _fingerprint(self._tree, path), database_of(path)
+            if here == new:
+                if kept and noted is None:  # The state came from elsewhere, without our notes.
+                    brought[path] = new
+            elif kept and database not in copied and self._tree.sqlite_header(database):
+                left += [path] if path == database else []
+            elif kept and (here != (was or "") or here == "/"):
+                left.append(path)
+            else:
+                self._copy(deployed, path.removeprefix(IN_APP), path)
+                copied.add(path)
+                brought |= {path: new} if kept else {}
+        if brought != noted:
+            text = json.dumps(
+                {os.fsdecode(path): brought[path] for path in sorted(brought)}, indent=0
+            ).encode()
+            self._make(Entry(OWN, FOLDER, 0o700))
+            self._make(Entry(DEPLOYED, FILE, mtime_ns=time.time_ns(), size=len(text)))
+            with self._tree.open(DEPLOYED, os.O_WRONLY) as file:
+                _write(file, text, 0)
+        return left
+
+    def _take_away(self, wanted: dict[bytes, str], brought: dict[bytes, str]) -> None:
+        """What is deployed no more, and what the program has left where nothing is kept."""
+        for stray in self._strays:
+            for path, found in () if self._scope.covers(stray) else self._tree.walk(stray):
+                if path not in wanted or ~found.st_mode & (0o700 if stat.S_ISDIR(found.st_mode) else 0o600):
+                    self._remove(path)
+        if APP.encode() not in self._scope.folders:
+            return
+        for path in sorted(brought.keys() - wanted.keys(), reverse=True):
+            here = _fingerprint(self._tree, path)
+            in_use = self._tree.below(path) if here == "/" else self._tree.sqlite_header(database_of(path))
+            if here == brought[path] and not in_use:
+                self._remove(path)
+                del brought[path]
+
+    def _read_deployed(self) -> dict[bytes, str] | None:
+        """None if there are no notes, or none that make sense: the program could write there too."""
+        with (
+            unless_missing(),
+            contextlib.suppress(ValueError, AttributeError),
+            self._tree.open(DEPLOYED) as file,
+        ):
+            noted = json.loads(os.read(file, min(os.fstat(file).st_size, DEPLOYED_BYTES_MAX)))
+            found = {os.fsencode(path): str(fingerprint) for path, fingerprint in noted.items()}
+            return {path: found[path] for path in found if is_path(path) and path.startswith(IN_APP)}
+        return None
+
+    def _copy(self, source: Tree, there: bytes, path: bytes) -> None:
+        if (entry := source.entry(there, source.stat(there))) is None:
+            return
+        if not source.owners:  # Deployed files are shown read-only, and have no time of their own.
+            entry = dataclasses.replace(entry, mode=entry.mode | stat.S_IWUSR, mtime_ns=time.time_ns())
+        self._make(dataclasses.replace(entry, path=path))
+        if entry.kind == FILE:
+            with source.open(there) as read, self._tree.open(path, os.O_WRONLY) as file:
+                for offset in range(0, entry.size, BLOCK_BYTES):
+                    _write(file, os.pread(read, BLOCK_BYTES, offset), offset)
+
+    # --- files -------------------------------------------------------------------------------------------
+
+    def _make(self, entry: Entry) -> None:
+        here = self._tree.entry(entry.path, self._tree.stat(entry.path))
+        if here is not None and here.kind == entry.kind != LINK:
+            self._unlock(here, 0o700 if here.kind == FOLDER else 0o600)
+        else:
+            self._remove(entry.path)
+            with self._tree.at(entry.path) as (folder, name):
+                if entry.kind == FOLDER:
+                    os.mkdir(name, 0o700, dir_fd=folder)
+                elif entry.kind == LINK:
+                    os.symlink(entry.target, name, dir_fd=folder)
+        if entry.kind == FILE:
+            with self._tree.open(entry.path, os.O_WRONLY | os.O_CREAT) as file:
+                os.ftruncate(file, entry.size)
+        self._unsettled[entry.path] = entry
+
+    def _unlock(self, entry: Entry, rights: int) -> None:
+        if entry.kind == LINK or entry.mode & rights == rights:
+            return
+        self._unsettled.setdefault(entry.path, entry)
+        try:  # Beside Landlock modes are changed by descriptors only.
+            with self._tree.open(entry.path, os.O_DIRECTORY if entry.kind == FOLDER else os.O_RDONLY) as file:
+                os.fchmod(file, entry.mode | rights)
+        except PermissionError:
+            with self._tree.at(entry.path) as (folder, name):
+                os.chmod(name, entry.mode | rights, dir_fd=folder)
+
+    def _settle(self, entry: Entry) -> os.stat_result | None:
+        if self._tree.owners:
+            with self._tree.at(entry.path) as (folder, name):
+                os.chown(name, entry.uid, entry.gid, dir_fd=folder, follow_symlinks=False)
+        if entry.kind == LINK:
+            return None
+        with self._tree.open(entry.path, os.O_DIRECTORY if entry.kind == FOLDER else os.O_RDONLY) as file:
+            if entry.kind == FILE:
+                os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
+            # No file of a stranger's is to run with the rights of this computer's owner.
+            os.fchmod(file, entry.mode & (0o1777 if entry.kind == FILE else 0o7777))
+            return os.fstat(file)
+
+    def _remove(self, top: bytes) -> None:
+        """With all below it; kept folders are only emptied."""
+        doomed = []
+        for path, found in self._tree.walk(top, enter=bool):
+            if is_folder := stat.S_ISDIR(found.st_mode):
+                self._unlock(Entry(path, FOLDER, stat.S_IMODE(found.st_mode)), 0o700)
+            doomed.append((path, is_folder))
+        for path, is_folder in reversed(doomed):
+            self._unsettled.pop(path, None)
+            if not (is_folder and path in self._scope.fixed):
+                with self._tree.at(path) as (folder, name):
+                    (os.rmdir if is_folder else os.unlink)(name, dir_fd=folder)
+
+
+def _write(file: int, data: bytes, offset: int) -> None:
+    while data:
+        count = os.pwrite(file, data, offset)
+        data, offset = data[count:], offset + count
+
+
+def _fingerprint(tree: Tree, path: bytes) -> str:
+    """Equal for equal content; `/` for a folder, empty for nothing."""
+    entry = tree.entry(path, tree.stat(path))
+    if entry is None or entry.kind == FOLDER:
+        return "/" if entry else ""
+    if entry.kind == LINK:
+        return ">" + os.fsdecode(entry.target)
+    with tree.open(path) as file, os.fdopen(file, "rb", closefd=False) as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()[:32] + (
+            "x" if entry.mode & stat.S_IXUSR else ""
+        )

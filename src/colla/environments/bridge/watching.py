@@ -1,0 +1,120 @@
+"""How a follower learns which files its programs have touched. Standard library only.
+
+Source: inotify(7), proc(5). inotify tells of each write once it is done, but of none through a mapping and not of all asynchronous
+ones: for those, /proc tells which files are open to them.
+"""
+
+# ruff: noqa: PTH116, PTH123, PTH208
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import os
+import re
+import stat
+import struct
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+OPEN, DOUBTED, WRITTEN, MAPPED = 1, 2, 3, 4
+"""How much speaks for a change. `OPEN`: believe its stamp. `DOUBTED`: unless that was young; look into a folder. Else: read it."""
+IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE, IN_OPEN = 0x2, 0x4, 0x8, 0x20
+IN_NAMES: Final = 0x40 | 0x80 | 0x100 | 0x200
+IN_Q_OVERFLOW, IN_IGNORED, IN_EXCL_UNLINK, IN_ISDIR = 0x4000, 0x8000, 0x4000000, 0x40000000
+EVENT: Final = struct.Struct("iIII")
+READ_BYTES: Final = 64 << 10
+READS_MAX: Final = 128
+"""In a row: who makes events faster than they are read has made too many."""
+SHARED_AND_WRITABLE: Final = re.compile(rb" [r-]w[x-]s \S+ \S+ (\d+)")
+FLAGS: Final = re.compile(rb"flags:\s*(\d+)")
+TICK_S: Final = 0.02
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Watch:
+    """inotify on the folders of a tree."""
+
+    def __init__(self) -> None:
+        self.file: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.blind = self.file < 0
+        """Whether the kernel has refused to watch something: then everything has to be looked at, each time."""
+        self.opened_at = time.monotonic()
+        """When a file was last seen to be opened."""
+        self._folders: dict[int, bytes] = {}
+
+    def close(self) -> None:
+        if self.file >= 0:
+            os.close(self.file)
+
+    def add(self, path: bytes, folder: int) -> None:
+        """Watch this open folder, which is at `path` now."""
+        mask = IN_MODIFY | IN_ATTRIB | IN_CLOSE_WRITE | IN_OPEN | IN_NAMES | IN_EXCL_UNLINK
+        number = _libc.inotify_add_watch(self.file, b"/proc/self/fd/%d" % folder, mask)
+        if number < 0:
+            self.blind = True
+        else:
+            self._folders[number] = path
+
+    def touched(self) -> Iterator[tuple[bytes, int]]:
+        """Paths, each with how much speaks for a change, since this was last asked. The root, if there were too many."""
+        if self.file < 0:
+            return
+        for _ in range(READS_MAX):
+            try:
+                events = os.read(self.file, READ_BYTES)
+            except BlockingIOError:
+                return
+            yield from self._read(events)
+            if len(events) < READ_BYTES // 2:
+                return
+        yield b"", DOUBTED
+
+    def _read(self, events: bytes) -> Iterator[tuple[bytes, int]]:
+        at = 0
+        while at < len(events):
+            number, mask, _, length = EVENT.unpack_from(events, at)
+            at += EVENT.size + length
+            if mask & (IN_OPEN | IN_Q_OVERFLOW) and not mask & IN_ISDIR:
+                self.opened_at = time.monotonic()
+            if mask & IN_Q_OVERFLOW:
+                yield b"", DOUBTED
+            elif mask & IN_IGNORED:
+                self._folders.pop(number, None)
+            elif length and not mask & IN_OPEN and (folder := self._folders.get(number)) is not None:
+                name = events[at - length : at].rstrip(b"\0")
+                much = WRITTEN if mask & (IN_MODIFY | IN_NAMES) else OPEN if mask & IN_ISDIR else DOUBTED
+                yield folder + b"/" + name if folder else name, much
+
+
+def open_to_writes(pids: Iterable[int]) -> dict[int, int]:
+    """The inodes, of whatever disk, that the processes could change without a word, with how much speaks for it."""
+    found: dict[int, int] = {}
+    for pid in pids:
+        # What fails has ended, or was closed, meanwhile.
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
+            found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
+        with contextlib.suppress(OSError):
+            for number in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    file = os.stat(f"/proc/{pid}/fd/{number}")
+                    if stat.S_ISREG(file.st_mode) and file.st_ino not in found:
+                        with open(f"/proc/{pid}/fdinfo/{number}", "rb", buffering=0) as info:
+                            flags = int(FLAGS.findall(info.read())[0], 8)
+                        if flags & os.O_ACCMODE:
+                            found[file.st_ino] = DOUBTED if flags & os.O_DIRECT else OPEN
+    return found
+
+
+def dates_mapped_writes(file: int) -> bool:
+    """Whether, on the disk of this empty file, the first write through a mapping after a sync changes a file's time."""
+    os.write(file, b"0")
+    with mmap.mmap(file, 1) as mapped:
+        mapped[0] = 1
+        os.fdatasync(file)
+        before = os.fstat(file).st_ctime_ns
+        time.sleep(TICK_S)
+        mapped[0] = 2
+        return os.fstat(file).st_ctime_ns != before

@@ -1,0 +1,171 @@
+"""A real program with its follower in the process environment, and the node's side of it in memory. Everything blocks.
+
+The program does what it is told: `followed.do("python statements")`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import sqlite3
+import textwrap
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from colla.environments.bridge.changes import Ended
+from colla.environments.conformance.node_side import NodeSide
+from colla.environments.conformance.subject import replica_spec
+from colla.environments.process import ProcessDriver
+from colla.environments.protocol import Exit
+from colla.environments.runtime import Record, RuntimeFolder, remove_tree, tree
+from colla.model.service import Keeps, Limits
+
+OBEDIENT = """
+import json, mmap, os, random, signal, socket, sqlite3, time, traceback
+from pathlib import Path
+data = Path(os.environ.get("COLLA_DATA", "/nowhere"))
+def connect(name="db", mode="wal", timeout=0):
+    db = sqlite3.connect(data / name, isolation_level=None, timeout=timeout)
+    db.execute("pragma synchronous=off")
+    if mode:
+        assert db.execute(f"pragma journal_mode={mode}").fetchone() == (mode,)
+    db.execute("create table if not exists notes(id integer primary key, body)")
+    return db
+def note(db, size=300):
+    return db.execute("insert into notes(body) values (randomblob(?))", (size,)).lastrowid
+def for_ever(step):
+    if not os.fork():
+        try:
+            while True:
+                step()
+        except BaseException:
+            traceback.print_exc()
+            os.killpg(0, 9)
+line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, 3).accept()[0].makefile("rw")
+for order in line:
+    answer = None
+    exec(json.loads(order))
+    print(json.dumps(answer), file=line, flush=True)
+"""
+
+
+class Followed:
+    """One service on one computer, started any number of times."""
+
+    def __init__(self, driver: ProcessDriver, folder: Path) -> None:
+        self.driver, self.folder = driver, folder
+        self.kept = folder / "kept"
+        self.node = NodeSide()
+        self._runtime = RuntimeFolder(folder / "run")
+        self._runs = False
+
+    def start(
+        self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **keeps: Any
+    ) -> None:
+        artifact = self.folder / "artifact"
+        remove_tree(artifact)
+        for name, content in {"obedient.py": OBEDIENT.encode(), **(deployed or {})}.items():
+            (artifact / name).parent.mkdir(parents=True, exist_ok=True)
+            (artifact / name).write_bytes(content)
+            (artifact / name).chmod(0o444)
+        self.spec = replica_spec(
+            artifact,
+            command=("python3", "-S", "obedient.py"),
+            listen="fds",
+            kept=str(self.kept),
+            keeps=Keeps(**keeps),
+            limits=Limits(memory_bytes=memory_bytes),
+        )
+        self.place = self._runtime.place(self.spec.replica_id)
+        self.place.create(Record(spec=self.spec, started_at=0.0))
+        self.replica = asyncio.run(self.driver.launch(self.spec, self.place))
+        self._runs = True
+        with socket.socket(socket.AF_UNIX) as orders:
+            orders.connect(str(self.place.endpoint))
+            self._line = orders.makefile("rw")
+        self.node.connect(str(self.place.follower))
+        self.do("")
+
+    def do(self, statements: str) -> Any:
+        """What the program has in `answer` afterwards."""
+        print(json.dumps(textwrap.dedent(statements)), file=self._line, flush=True)
+        answer = self._line.readline()
+        assert answer, "the program has ended"
+        return json.loads(answer)
+
+    def confirm(self, statements: str = "") -> Any:
+        """The same, once the node has what it wrote."""
+        answer = self.do(statements)
+        problem = self.node.mark()
+        assert not problem, problem
+        return answer
+
+    def connect_again(self) -> None:
+        self.node.close()
+        self.node.connect(str(self.place.follower))
+
+    def follower(self) -> psutil.Process:
+        below = tree(self.replica._processes.bridge)
+        return next(each for each in below if "bridge.follower" in " ".join(each.cmdline()))
+
+    def stop(self, grace_s: float = 60.0) -> None:
+        """Politely, with the last batch."""
+
+        async def both() -> None:
+            await asyncio.gather(
+                self.replica.stop("SIGTERM", grace_s), asyncio.to_thread(self.node.hear_until, Ended)
+            )
+
+        asyncio.run(both())
+        self.until_exit()
+
+    def die(self) -> None:
+        """The computer, with its disk."""
+        if self._runs:
+            self.replica._kill_now()
+            self.until_exit()
+        remove_tree(self.kept)
+
+    def until_exit(self) -> Exit:
+        self._runs = False
+        ended = asyncio.run(self.replica.until_exit())
+        self.node.close()
+        self._line.close()
+        for line in self.driver.logs(self.place, 0):
+            print(line.text)
+        self.place.clear_scratch()
+        self._runtime.tidy()
+        complaints = (self.place.path / "launch.err").read_text()
+        assert not complaints, complaints
+        return ended
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """What the node has, but for the program itself and the follower's notes."""
+        own = (b".colla/deployed", b"app/obedient.py")
+        return {
+            os.fsdecode(path): bytes(data) for path, data in self.node.contents.items() if path not in own
+        }
+
+    @contextmanager
+    def database(self, path: str = "data/db") -> Iterator[sqlite3.Connection]:
+        """As a successor would find it; it must be sound."""
+        for end in ("", "-wal", "-shm", "-journal"):
+            (self.folder / f"copy{end}").unlink(missing_ok=True)
+            if (content := self.node.contents.get((path + end).encode())) is not None:
+                (self.folder / f"copy{end}").write_bytes(content)
+        with closing(sqlite3.connect(self.folder / "copy")) as copy:
+            copy.execute("pragma synchronous=off")
+            found = copy.execute("pragma integrity_check").fetchall()
+            assert found == [("ok",)], found
+            yield copy
+
+    def notes(self, path: str = "data/db") -> int:
+        with self.database(path) as copy:
+            return int(copy.execute("select count(*) from notes").fetchone()[0])
