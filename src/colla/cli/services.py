@@ -64,7 +64,12 @@ NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 ReplicasOption = Annotated[
     int | None,
     typer.Option(
-        "--copies", "--replicas", "-r", min=1, max=REPLICAS_MAX, help="How many: 3, or as many as it has now."
+        "--copies",
+        "--replicas",
+        "-r",
+        min=1,
+        max=REPLICAS_MAX,
+        help="How many: 3 of a web site, 1 of a program, or as now.",
     ),
 ]
 SecretsOption = Annotated[
@@ -138,9 +143,10 @@ async def deploy(
 ) -> None:
     """Deploy a folder: create the service, or change the one of this name that is yours, and activate it.
 
-    A folder with an index.html is a web site; one with a Procfile, an app.py or a package.json with a start command is a
-    program; a .wasm file is a WebAssembly module (WASI, answering by CGI); an archive of `podman save` or `docker save`
-    is a container; a Compose file, or a folder with one, is one service of several containers. A colla.toml in the folder says the rest: name, environment,
+    A folder with an index.html is a web site; one with a Procfile, or an application in Python, Node.js or PHP, is a program;
+    what has to be built (Vite, MkDocs, Hugo, a Dockerfile) is built here; a .wasm file is a WebAssembly module (WASI,
+    answering by CGI); an archive of `podman save` or `docker save` is a container; a Compose file, or a folder with one,
+    is one service of several containers. A colla.toml in the folder says the rest: name, environment,
     command, replicas, env, secrets, runs_on, uses, public, domains, limits, health, keeps.
     """
     from colla.client.deploying import Said
@@ -192,22 +198,23 @@ async def _deploy(
     wait_s: float | None,
     secrets: Mapping[str, str] = NO_SECRETS,
 ) -> None:
-    from colla.client.deploying import staged
+    from colla.client.deploying import prepared
 
     began = time.monotonic()
     out = here.out
     with out.progress(f"{plan.specification.name}: {plan.recognised}; storing its files") as progress:
         before = await _existing(client, plan.specification.name)
-        # Unpacking an archive takes a while, and nobody else waits for this loop.
+        if plan.proposal and not (before and before.specification.keeps):
+            out.warn(plan.proposal)
+        # Building and unpacking take a while, and nobody else waits for this loop.
 
         def tell(text: str) -> None:
             progress.update(f"{plan.specification.name}: {text}")
 
-        with staged(plan.path, plan.packages, tell, plan.files) as ready:
+        with prepared(plan, tell) as ready:
             if ready.note:
                 out.note(ready.note)
-            if ready.warning:
-                out.warn(ready.warning)
+            plan = plan.keeping(ready.volumes)
             stored = await client.put(ready.folder)
         progress.update(f"{plan.specification.name}: telling the group")
         held = before.replicas_wanted if before is not None else None

@@ -9,12 +9,12 @@ object is made, so that listing stops there.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
 import shutil
 import tempfile
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,9 +22,11 @@ from typing import Annotated, Any
 
 import msgspec
 
+from colla.client.building import NOT_TAKEN, built, gather
+from colla.client.frameworks import MIB, Build, Way, sign_of_writing, ways_of
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import AddedFile, add_files, unpack_image, volumes
-from colla.client.keeps import KeepsSettings, keeps_of, overruled
+from colla.client.keeps import KeepsSettings, how_to_keep, keeps_of, overruled
 from colla.client.types import DeployRequest
 from colla.client.wheels import PackagesWanted, PythonSettings, Tell, bundle, packages_wanted
 from colla.model.errors import CollaError
@@ -95,18 +97,21 @@ def read_content(folder: Path) -> Content:
 
 
 def _walk(folder: Path) -> Iterator[tuple[str, bool]]:
-    """All paths below the folder, in order, with whether each is a file."""
+    """All paths below the folder but those inside of installed packages, in order, with whether each is a file."""
     pending = [(folder, "")]
     left = ENTRIES_MAX
     while pending:
         directory, prefix = pending.pop(0)
         for entry in _list(directory):
+            if entry.name in NOT_TAKEN:
+                continue
             left -= 1
             if left < 0:
                 return
             yield prefix + entry.name, not entry.is_dir(follow_symlinks=False)
             if entry.is_dir(follow_symlinks=False):
-                pending.append((Path(entry.path), f"{prefix}{entry.name}/"))
+                if entry.name != "node_modules" and not Path(entry.path, "pyvenv.cfg").exists():
+                    pending.append((Path(entry.path), f"{prefix}{entry.name}/"))
             elif not os.access(entry.path, os.R_OK) and not entry.is_symlink():
                 raise _unreadable(Path(entry.path), "permission denied")
 
@@ -134,18 +139,14 @@ def _is_database(path: Path) -> bool:
 
 
 MODULE_SUFFIX = ".wasm"
-LOST = (
-    "What a copy writes there is lost: its files vanish with it, and each copy has its own. What must last goes into the"
-    " service's named objects, or into a database outside of the group."
-)
 
 
 class Staged(msgspec.Struct, frozen=True):
-    """The folder to store, what people should know about it, and what they would lose."""
+    """The folder to store, what people should know about it, and the folders in which an image keeps data."""
 
     folder: Path
     note: str = ""
-    warning: str = ""
+    volumes: tuple[str, ...] = ()
 
 
 @contextmanager
@@ -163,7 +164,7 @@ def staged(
     if path.is_dir() and packages is None:
         yield Staged(path)
         return
-    note = warning = ""
+    note, kept = "", tuple[str, ...]()
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         # In a folder of its own, which takes over the modes of what is copied: the one around it stays its owner's alone.
         folder = Path(temporary) / "files"
@@ -176,19 +177,62 @@ def staged(
             unpack_image(path, folder)
             if files:
                 add_files(folder, files)
-            if kept := volumes(folder):
-                warning = f"The image keeps data in {', '.join(kept)}. {LOST}"
-        yield Staged(folder, note, warning)
+            kept = tuple(volumes(folder))
+        yield Staged(folder, note, kept)
+
+
+@contextmanager
+def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: bool = True) -> Iterator[Staged]:
+    """As `staged`, for a whole plan. What has to be built is built first, by its own tools, unless nothing of it may run here.
+
+    Raises `CollaError` as `staged`, `building.built` and `engine.build_image`, and `not_built`.
+    """
+    path, packages = plan.path, plan.packages
+    if not may_build and (plan.build or plan.from_recipe):
+        raise CollaError("not_built", "This is built first, which the page cannot do.", "`colla deploy` can.")
+    if plan.build is not None:
+        path = built(path, plan.build, plan.specification.name, tell)
+    if plan.specification.environment != PROCESS and not plan.from_recipe:
+        with staged(path, None, tell, plan.files) as ready:
+            yield ready
+        return
+    with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
+        folder, note = Path(temporary) / "files", ""
+        if plan.from_recipe:
+            from colla.client.engine import build_image
+
+            build_image(path, folder, tell)
+        elif packages is not None:
+            note = bundle(path, msgspec.structs.replace(packages, may_build=may_build), folder, tell)
+        else:
+            gather(path, folder)
+        for name, text in plan.added.items():
+            if not os.path.lexists(folder / name):  # Who has a file of that name has made it their own.
+                (folder / name).write_text(text)
+        yield Staged(folder, note, tuple(volumes(folder)) if plan.from_recipe else ())
 
 
 SETTINGS_NAME = "colla.toml"
 STATIC, PROCESS, WASM, CONTAINER = "static", "process", "wasm", "container"
-PYTHON_STARTS = ("app.py", "main.py", "server.py", "__main__.py")
+RECIPES = ("Dockerfile", "Containerfile")
+OF_A_PROJECT = re.compile(r"Procfile|package\.json|(?!colla\.).*\.(py|php|toml|ya?ml)")
+"""Names that are no part of a plain web site."""
+COMPILED = {
+    "go.mod": "CGO_ENABLED=0 go build -o out/bin/app .",
+    "Cargo.toml": "cargo install --path . --root out",
+}
 COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 BUILT_FOLDERS = ("dist", "public", "_site", "site", "build", "out", "html", "www")
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_CHARACTERS_MAX = 63
-REPLICAS_DEFAULT = 3
+SITE_REPLICAS = 3
+"""Copies of files are all the same. Those of a program would each be a world of its own: it runs once."""
+SITE = Way("", "", memory_bytes=16 * MIB)
+"""What its environment keeps in memory of one web site at most."""
+PLAIN = Way("", "")
+IMAGE = Way("", "Dockerfile", memory_bytes=256 * MIB)
+LARGE_START_S, LARGE_PROCESSES = 30.0, 256
+"""For programs that stand on packages: they load long on small computers, and begin threads by the core."""
 
 
 class LimitsSettings(Limits, frozen=True, forbid_unknown_fields=True):
@@ -267,6 +311,22 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """Who may run it, by names that only the group knows."""
     keeps_unsaid: tuple[str, ...] = ("writes", "seats", "bytes_max")
     """See `DeployRequest`."""
+    build: Build | None = None
+    from_recipe: bool = False
+    """Whether the engine here makes its image, by the folder's Dockerfile."""
+    added: dict[str, str] = {}
+    """Files that its command needs beside the folder's own."""
+    proposal: str = ""
+    """That it seems to write, and how to keep that; for a service that keeps nothing yet."""
+
+    def keeping(self, folders: tuple[str, ...]) -> DeployPlan:
+        """The same, keeping the volumes of its image, unless it says itself what is kept."""
+        if not folders or self.specification.keeps:
+            return self
+        specification = msgspec.structs.replace(
+            self.specification, keeps=keeps_of(KeepsSettings(folders), CONTAINER, self.path)
+        )
+        return msgspec.structs.replace(self, specification=specification)
 
     def request_for(
         self, object_id: str, object_bytes: int, replicas_held: int | None = None
@@ -297,10 +357,9 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     settings = _granted(_read_settings(path) if SETTINGS_NAME in content.top else FolderSettings(), said)
     command = _split(said.command) if said.command is not None else _command_of(settings)
     wanted = said.environment or settings.environment
-    recognise = _recognise_file if path.is_file() else _recognise
-    environment, command, recognised = recognise(path, content, wanted, command)
+    environment, command, recognised, way = _recognise(path, content, wanted, command)
     asked = said.replicas if said.replicas is not None else settings.replicas
-    replicas = REPLICAS_DEFAULT if asked is None else asked
+    replicas = (SITE_REPLICAS if environment == STATIC else 1) if asked is None else asked
     if not 1 <= replicas <= REPLICAS_MAX:
         raise CollaError(
             "bad_replicas", f"{replicas} is no number of copies.", f"Choose 1 to {REPLICAS_MAX}."
@@ -332,22 +391,62 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         labels=settings.labels,
         keeps=keeps_of(kept, environment, path) if kept else None,
     )
-    packages = None
-    if environment == PROCESS and path.is_dir() and not content.brings_modules:
-        packages = packages_wanted(path, content.top, settings.python)
-    warnings = tuple(_warnings(path, content, environment, kept is not None))
-    return DeployPlan(
+    plan = DeployPlan(
         path,
         recognised,
         specification,
         replicas,
         said.activate,
         asked is not None,
-        warnings,
-        packages,
         runs_on=said.runs_on or settings.runs_on,
         keeps_unsaid=(kept or KeepsSettings()).unsaid,
     )
+    return _completed(plan, content, settings, way, said.memory_bytes)
+
+
+def _completed(
+    plan: DeployPlan, content: Content, settings: FolderSettings, way: Way, memory_said: int
+) -> DeployPlan:
+    """With what its way needs: packages, a build, and the room and time that `colla.toml` says nothing of."""
+    replace, path, specification = msgspec.structs.replace, plan.path, plan.specification
+    program, packages = specification.environment == PROCESS, None
+    if program and not content.brings_modules:
+        packages = packages_wanted(path, content.top, settings.python, way.framework, way.server)
+    limits: dict[str, Any] = {"memory_bytes": way.memory_bytes}
+    health: dict[str, Any] = {}
+    if packages or way.memory_bytes > PLAIN.memory_bytes or (program and "node_modules" in content.top):
+        limits = {"memory_bytes": max(way.memory_bytes, 256 * MIB), "processes": LARGE_PROCESSES}
+        health = {"start_period_s": LARGE_START_S}
+    if memory_said:
+        del limits["memory_bytes"]
+    said = tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")) if SETTINGS_NAME in content.top else {}
+    for table, values in (("limits", limits), ("health", health)):
+        unsaid = {key: value for key, value in values.items() if key not in said.get(table, ())}
+        specification = replace(specification, **{table: replace(getattr(specification, table), **unsaid)})
+    if way.local_only and not specification.home:
+        specification = replace(specification, home=f"http://{specification.name}.localhost")
+    stays_here = way is IMAGE or (way.build is not None and not program)
+    return replace(
+        plan,
+        specification=specification,
+        packages=packages,
+        warnings=() if stays_here else tuple(_warnings(content, specification.environment)),
+        build=way.build,
+        from_recipe=way is IMAGE,
+        added=way.added,
+        proposal=_proposal(path, content, specification) if program and not specification.keeps else "",
+    )
+
+
+def _proposal(path: Path, content: Content, specification: Specification) -> str:
+    if content.databases:
+        folders = {name.rpartition("/")[0] or "." for name in content.databases}
+        why, folder = f"SQLite: {_some(content.databases)}", folders.pop() if len(folders) == 1 else "."
+    elif sign := sign_of_writing(path, specification.command):
+        why, folder = sign
+    else:
+        return ""
+    return f"{why}. Unless that is kept, what it writes fails or is lost. {how_to_keep(folder)}"
 
 
 def _recognise_file(
@@ -417,7 +516,7 @@ def _split(line: str) -> tuple[str, ...]:
     line = line.strip()
     if NEEDS_SHELL.search(line):
         # `exec` lets the program itself get the signals, where the line is a single command.
-        single = not re.search(r"[&|;`()]|^\w+=", line)
+        single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
         return ("/bin/sh", "-c", f"exec {line}" if single else line)
     try:
         return tuple(shlex.split(line))
@@ -429,8 +528,38 @@ def _split(line: str) -> tuple[str, ...]:
 
 def _recognise(
     path: Path, content: Content, environment: str, command: tuple[str, ...]
-) -> tuple[str, tuple[str, ...], str]:
-    """The environment, the command, and what the folder is, in words."""
+) -> tuple[str, tuple[str, ...], str, Way]:
+    """The environment, the command, what the folder is in words, and what else its way needs."""
+    if path.is_file():
+        return *_recognise_file(path, content, environment, command), PLAIN
+    if content.top.intersection(RECIPES) and (environment == CONTAINER or not (environment or command)):
+        return CONTAINER, command, "a container, built here", IMAGE
+    if found := _recognise_said(path, content, environment, command):
+        return *found, SITE if found[0] == STATIC else PLAIN
+    site = "index.html" in content.top and not environment
+    ways = [] if site and not any(map(OF_A_PROJECT.fullmatch, content.top)) else ways_of(path, content.top)
+    ways = [way for way in ways if way.line or not environment]
+    if not ways:
+        if site:
+            return STATIC, (), "a web site (index.html)", SITE
+        raise _not_recognised(path, content, environment)
+    way = ways[0]
+    if len(ways) > 1 or (site and not way.settled):
+        names = [way.source for way in ways] + ["index.html"] * site
+        raise CollaError(
+            "ambiguous",
+            f"{path} can be run in several ways: {'; '.join(names)}.",
+            f"Say which: --command {shlex.quote(way.line)}, or --environment static, or a Procfile with a line `web: …`.",
+        )
+    if not way.line:
+        return STATIC, (), f"a web site ({way.source})", msgspec.structs.replace(SITE, build=way.build)
+    return PROCESS, _split(way.line), f"a program ({way.source})", way
+
+
+def _recognise_said(
+    path: Path, content: Content, environment: str, command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str] | None:
+    """The same where nothing has to be read to know it."""
     modules = [name for name in sorted(content.top) if name.endswith(MODULE_SUFFIX)]
     if environment == WASM or (modules and not environment and not command):
         return _recognise_modules(path, modules, command)
@@ -447,22 +576,7 @@ def _recognise(
             hint = "Leave the command out, or choose the environment process."
             raise CollaError("bad_command", "A static web site runs no command.", hint)
         return STATIC, (), "a web site"
-    if command:
-        return PROCESS, command, "a program"
-    ways = list(_program_ways(path, content))
-    site = "index.html" in content.top
-    if not ways:
-        if site and not environment:
-            return STATIC, (), "a web site (index.html)"
-        raise _not_recognised(path, content, environment)
-    if len(ways) > 1 or (site and not environment and not ways[0].settled):
-        names = [way.source for way in ways] + (["index.html"] if site and not environment else [])
-        raise CollaError(
-            "ambiguous",
-            f"{path} can be run in several ways: {', '.join(names)}.",
-            "Say which: --command 'python3 app.py', or --environment static, or a Procfile with a line `web: …`.",
-        )
-    return PROCESS, ways[0].command, f"a program ({ways[0].source})"
+    return (PROCESS, command, "a program") if command else None
 
 
 def _recognise_modules(
@@ -486,76 +600,14 @@ def _not_an_image(path: Path) -> CollaError:
     return CollaError("not_recognised", f"{path} is no image of a container.", hint)
 
 
-class Way(msgspec.Struct, frozen=True):
-    """A command that the file `source` suggests; `settled` when that file leaves no doubt."""
-
-    command: tuple[str, ...]
-    source: str
-    settled: bool = False
-
-
-def _program_ways(path: Path, content: Content) -> Iterator[Way]:
-    if "Procfile" in content.top:
-        yield Way(_procfile_command(path / "Procfile"), "Procfile", True)
-        return
-    if "package.json" in content.top:
-        line = _node_start(path / "package.json")
-        if line:
-            yield Way(_node_command(path, _split(line)), "package.json")
-    for name in PYTHON_STARTS:
-        if name in content.top:
-            yield Way(("python3", "." if name == "__main__.py" else name), name)
-
-
-def _procfile_command(path: Path) -> tuple[str, ...]:
-    kinds = []
-    for line in path.read_text("utf-8", "replace").splitlines():
-        kind, separator, command = line.partition(":")
-        if separator and kind.strip() == "web" and command.strip():
-            return _split(command)
-        if separator and not line.lstrip().startswith("#"):
-            kinds.append(kind.strip())
-    found = f" (it has: {', '.join(kinds)})" if kinds else ""
-    raise CollaError(
-        "not_recognised", f"{path} has no line `web: COMMAND`{found}.", "Add one, or give --command."
-    )
-
-
-def _node_start(path: Path) -> str:
-    """The command of `npm start`, or "" when there is none (a front end with a package.json is no program)."""
-    scripts = _node_package(path).get("scripts")
-    start = scripts.get("start") if isinstance(scripts, dict) else None
-    return start if isinstance(start, str) else ""
-
-
-def _node_command(path: Path, command: tuple[str, ...]) -> tuple[str, ...]:
-    """With the file itself where npm would find the command among the bundled packages.
-
-    It lies there as a link to a file that asks for its neighbours; objects have no links, so that the copy would miss them.
-    """
-    link = path / "node_modules" / ".bin" / command[0] if command and "/" not in command[0] else path
-    if not link.is_symlink() or not link.resolve().is_relative_to(path.resolve()):
-        return command
-    return ("node", link.resolve().relative_to(path.resolve()).as_posix(), *command[1:])
-
-
-def _node_package(path: Path) -> dict[str, Any]:
-    try:
-        package: Any = json.loads(path.read_text("utf-8"))
-    except (OSError, ValueError) as error:
-        raise CollaError(
-            "unreadable", f"{path} cannot be read: {error}.", "Correct it, or give --command."
-        ) from None
-    return package if isinstance(package, dict) else {}
-
-
 def _not_recognised(path: Path, content: Content, environment: str) -> CollaError:
     composed = [name for name in COMPOSE_NAMES if name in content.top]
     if composed:
         hint = f"Deploy that file: colla deploy {shlex.quote(str(path / composed[0]))}"
         return CollaError("not_recognised", f"{path} is a Compose project.", hint)
-    if "Dockerfile" in content.top or "Containerfile" in content.top:
-        return _not_an_image(path)
+    for name in sorted(COMPILED.keys() & content.top):
+        hint = f"Run `{COMPILED[name]}`, then: colla deploy out --name {_name_from(path)} --command 'bin/*'"
+        return CollaError("not_recognised", f"{path} is a program that has to be compiled ({name}).", hint)
     archives = [name for name in sorted(content.top) if name.endswith(IMAGE_SUFFIXES)]
     if archives:
         hint = f"If it is a container image, deploy that file: colla deploy {shlex.quote(str(path / archives[0]))}"
@@ -572,22 +624,16 @@ def _not_recognised(path: Path, content: Content, environment: str) -> CollaErro
             return CollaError("not_recognised", f"{path} has its index.html in {name}/.", hint)
     return CollaError(
         "not_recognised",
-        f"{path} has no index.html, Procfile, app.py or package.json with a start command at its top.",
+        f"{path} has no index.html, Procfile or Dockerfile, and no program in Python, Node.js or PHP that is known to serve.",
         "Serve its files as they are with --environment static, or run a program with --command 'python3 app.py'.",
     )
 
 
-def _warnings(path: Path, content: Content, environment: str, keeps: bool) -> Iterator[str]:
-    if environment == PROCESS and content.databases and not keeps:
-        names = _some(content.databases)
-        yield f"SQLite: {names}. {LOST}"
+def _warnings(content: Content, environment: str) -> Iterator[str]:
     if environment == STATIC and content.databases:
         yield f"SQLite: {_some(content.databases)}. Everybody who may read the site can fetch it."
     if content.private:
         yield f"{_some(content.private)} will be stored too, and every member can read it. Is that meant?"
-    brings_none = "package.json" in content.top and "node_modules" not in content.top
-    if environment == PROCESS and brings_none and _node_package(path / "package.json").get("dependencies"):
-        yield "node_modules is not there, and the computers do not install it: run `npm install` before."
 
 
 def _some(names: tuple[str, ...], shown: int = 3) -> str:

@@ -7,6 +7,7 @@ or in its home, `~/.config`.
 from __future__ import annotations
 
 import posixpath
+import shlex
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
@@ -43,6 +44,11 @@ class KeepsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def unsaid(self) -> tuple[str, ...]:
         """The fields of `Keeps` about which nothing is said."""
         return tuple(name for name in ("writes", "seats", "bytes_max") if not getattr(self, name))
+
+
+def how_to_keep(folder: str) -> str:
+    """The option, and the line of colla.toml, that keep this folder."""
+    return f'Deploy it with --keep {shlex.quote(folder)} or begin colla.toml with: keeps.data = "{folder}"'
 
 
 def overruled(

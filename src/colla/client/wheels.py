@@ -1,16 +1,17 @@
 """The Python packages that a service needs, fetched as wheels when it is deployed, so that executors fetch nothing.
 
-uv resolves what the folder asks for, once per target, to wheels alone (nothing is built, no code of a package runs here);
-each wheel is fetched once and checked against its SHA-256. Where the folder's own file gives hashes, only those will do.
+uv resolves what the folder asks for, once per target, to wheels alone where that is possible; what exists only as source is built here, if
+the caller lets its code run. A folder that names no packages has those of its virtual environment. Each wheel is fetched once and checked against its SHA-256. Where the folder's own file gives hashes, only those will do.
 """
 
 from __future__ import annotations
 
 import hashlib
+import importlib.metadata
+import json
 import os
 import platform
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from colla.client.building import gather
 from colla.model.errors import CollaError
 from colla.model.wheelhouse import FOLDER, WHEELS_MAX, LockedWheel, Target, write_lock
 from colla.uv_program import UV_HINT, find_uv
@@ -36,8 +38,6 @@ RESOLVE_S_MAX: Final = 300.0
 ANSWER_S_MAX: Final = 60.0
 """How long a package index may say nothing."""
 TARGETS_MAX: Final = 24
-NOT_TAKEN: Final = frozenset({".venv", "venv", "__pycache__", ".git"})
-"""Folders at the top that no executor needs, left out where the service's files are copied anyway."""
 UV_PLATFORMS: Final = {
     "linux-x86_64": "x86_64-manylinux_2_28",
     "linux-aarch64": "aarch64-manylinux_2_28",
@@ -45,6 +45,12 @@ UV_PLATFORMS: Final = {
     "darwin-x86_64": "x86_64-apple-darwin",
 }
 """What uv calls them. 2.28 is the oldest C library that colla itself runs with."""
+RESOLVE_HINT: Final = (
+    "Check the names and versions of its packages; `[python]` in colla.toml names other versions of Python."
+)
+BUILD_HINT: Final = (
+    "Install here what it needs to be built (a compiler, headers), or choose a version that has a wheel."
+)
 _VERSION: Final = re.compile(r"3\.\d{1,2}")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
@@ -62,22 +68,30 @@ class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PackagesWanted(msgspec.Struct, frozen=True):
-    """What has to be bundled: the file that names the packages, and for which targets."""
+    """What has to be bundled: the file or virtual environment that names the packages, if any; for which targets; and `more` of ours."""
 
     source: str
     targets: tuple[Target, ...]
+    more: tuple[str, ...] = ()
+    may_build: bool = False
 
 
 class _File(msgspec.Struct, frozen=True):
-    hashes: dict[str, str]
+    hashes: dict[str, str] = {}
     url: str = ""
     path: str = ""
+    subdirectory: str = ""
+    commit: str = msgspec.field(default="", name="commit-id")
 
 
 class _Package(msgspec.Struct, frozen=True):
     name: str
     version: str = ""
     wheels: tuple[_File, ...] = ()
+    sdist: _File | None = None
+    archive: _File | None = None
+    directory: _File | None = None
+    vcs: _File | None = None
 
 
 class _Resolved(msgspec.Struct, frozen=True):
@@ -86,17 +100,54 @@ class _Resolved(msgspec.Struct, frozen=True):
     packages: tuple[_Package, ...] = ()
 
 
-def packages_wanted(folder: Path, top: frozenset[str], settings: PythonSettings) -> PackagesWanted | None:
+def packages_wanted(
+    folder: Path, top: frozenset[str], settings: PythonSettings, framework: str = "", server: str = ""
+) -> PackagesWanted | None:
     """What the folder asks for; None when it names no package, or brings a wheelhouse of its own.
 
-    Raises `CollaError`: `bad_colla_toml` for targets that nobody knows, `unreadable`.
+    `framework` is a package without which it cannot run, `server` one that has to be added.
+    Raises `CollaError`: `bad_colla_toml` for targets that nobody knows, `unreadable`, `packages_missing`.
     """
     if FOLDER in top:
         return None
-    for source in SOURCES:
-        if source in top and _names_packages(folder / source):
-            return PackagesWanted(source, tuple(_targets(settings)))
-    return None
+    named = (source for source in SOURCES if source in top and _names_packages(folder / source))
+    source = next(named, "") or _environment_of(folder, framework)
+    if framework and not source:
+        raise CollaError(
+            "packages_missing",
+            f"It uses {framework}, and neither a requirements.txt nor a .venv says which packages it needs.",
+            "Where it runs for you: python3 -m pip freeze > requirements.txt",
+        )
+    if not source and not server:
+        return None
+    return PackagesWanted(source, tuple(_targets(settings)), (server,) if server else ())
+
+
+def _environment_of(folder: Path, framework: str) -> str:
+    """The virtual environment in the folder; else the active one, or one beside the folder, if that has its framework."""
+    for mark in sorted(folder.glob("*/pyvenv.cfg")):
+        if _installed(mark.parent, folder).keys() - {"setuptools"}:
+            return mark.parent.name
+    outside = (os.environ.get("VIRTUAL_ENV", sys.prefix), "../.venv", "../venv", "../env")
+    others = (name for name in outside if framework and name != sys.prefix)
+    return next((name for name in others if framework in _installed(folder / name, folder)), "")
+
+
+def _installed(environment: Path, folder: Path) -> dict[str, str]:
+    """What is installed there, by name, as lines of a requirements.txt. Nothing of it is run."""
+    found = {}
+    for path in sorted(environment.glob("lib/*/site-packages/*.dist-info")):
+        package = importlib.metadata.PathDistribution(path)
+        name, _, version = path.stem.lower().rpartition("-")
+        origin = json.loads(package.read_text("direct_url.json") or "{}")
+        url = origin.get("url", "")
+        if vcs := origin.get("vcs_info"):
+            url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+        if "subdirectory" in origin:
+            url += f"#subdirectory={origin['subdirectory']}"
+        if name not in ("pip", "uv", "wheel", "pkg_resources") and url != folder.resolve().as_uri():
+            found[name] = f"{name} @ {url}" if url else f"{name}=={version}"
+    return found
 
 
 def _names_packages(path: Path) -> bool:
@@ -113,8 +164,12 @@ def _names_packages(path: Path) -> bool:
     return any(line.partition("#")[0].strip() for line in text.splitlines())
 
 
+def _here() -> Target:
+    return Target.of(sys.version_info[:2], sys.platform, platform.machine())
+
+
 def _targets(settings: PythonSettings) -> Iterator[Target]:
-    here = Target.of(sys.version_info[:2], sys.platform, platform.machine())
+    here = _here()
     for version in dict.fromkeys(settings.versions or (here.python,)):
         for name in dict.fromkeys(settings.platforms or (here.platform,)):
             if not _VERSION.fullmatch(version) or name not in UV_PLATFORMS:
@@ -133,13 +188,13 @@ def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
     """
     uv = find_uv()
     if uv is None:
-        raise CollaError("uv_missing", f"{wanted.source} names Python packages, and uv is missing.", UV_HINT)
+        raise CollaError("uv_missing", "It needs Python packages, and uv is missing.", UV_HINT)
     if len(wanted.targets) > TARGETS_MAX:
         raise CollaError(
             "bad_colla_toml", f"{TARGETS_MAX} combinations of version and platform are possible."
         )
     folder = folder.resolve()  # uv runs inside of it.
-    _copy(folder, into)
+    gather(folder, into)
     house = into / FOLDER
     house.mkdir()
     fetched: dict[str, int] = {}
@@ -147,44 +202,51 @@ def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
         source, hashes = _source(uv, folder, wanted.source, Path(temporary))
         for target in wanted.targets:
             tell(f"resolving {wanted.source} for {target}")
-            found = _resolve(uv, folder, source, target, Path(temporary))
-            wheels = [_fetch(package, hashes, house, fetched, tell) for package in found.packages]
+            wheels = []
+            for package in _resolve(uv, folder, source, wanted, target, Path(temporary)).packages:
+                # What is added for our own command has no hash in the folder's file.
+                named = re.sub(r"[-_.]+", "[-_.]+", package.name)
+                own = hashes and (
+                    not wanted.more or re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace"))
+                )
+                allowed = hashes if own else frozenset()
+                if not package.wheels and wanted.may_build:
+                    tell(f"building {package.name}")
+                    package, allowed = (
+                        _build(uv, package, allowed, target, folder, Path(temporary)),
+                        frozenset(),
+                    )
+                wheels.append(_fetch(package, allowed, house, fetched, tell))
             (house / target.lock).write_text(write_lock(wheels))
     where = ", ".join(str(target) for target in wanted.targets)
+    origin = f" from {wanted.source}" if wanted.source else ""
     megabytes = sum(fetched.values()) / 1e6
-    return (
-        f"{len(fetched)} Python packages ({megabytes:.1f} MB) from {wanted.source} travel along, for {where}."
-    )
-
-
-def _copy(folder: Path, into: Path) -> None:
-    def leave_out(directory: str, names: list[str]) -> list[str]:
-        return [name for name in names if name in NOT_TAKEN] if Path(directory) == folder else []
-
-    def share(source: str, target: str) -> None:
-        try:
-            os.link(source, target, follow_symlinks=False)
-        except OSError:  # Another file system.
-            shutil.copy2(source, target, follow_symlinks=False)
-
-    shutil.copytree(folder, into, symlinks=True, ignore=leave_out, copy_function=share, dirs_exist_ok=True)
+    return f"{len(fetched)} Python packages ({megabytes:.1f} MB){origin} travel along, for {where}."
 
 
 def _source(uv: str, folder: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:
     """The file that uv resolves, and the hashes that are in it (none: any will do)."""
     path = folder / name
+    if path.is_dir():
+        lines = _installed(path, folder).values() if name else ()
+        path = temporary / "installed.txt"
+        path.write_text("\n".join(lines))
     if name == "uv.lock":
         path = temporary / "requirements.txt"
         arguments = ["export", "--frozen", "--no-dev", "--no-emit-project", "--format", "requirements-txt"]
         _run(
-            [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)], folder, name
+            [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)],
+            folder,
+            f"resolve {name}",
         )
     if path.suffix == ".toml":
         return path, frozenset()
     return path, frozenset(_HASH.findall(path.read_text("utf-8", "replace").replace("\\\n", " ")))
 
 
-def _resolve(uv: str, folder: Path, source: Path, target: Target, temporary: Path) -> _Resolved:
+def _resolve(
+    uv: str, folder: Path, source: Path, wanted: PackagesWanted, target: Target, temporary: Path
+) -> _Resolved:
     lock = temporary / "pylock.toml"
     lock.unlink(missing_ok=True)
     command = [
@@ -192,7 +254,6 @@ def _resolve(uv: str, folder: Path, source: Path, target: Target, temporary: Pat
         "pip",
         "compile",
         "--quiet",
-        "--no-build",
         "--format",
         "pylock.toml",
         "--output-file",
@@ -201,24 +262,84 @@ def _resolve(uv: str, folder: Path, source: Path, target: Target, temporary: Pat
     # Any interpreter will do to ask with; without one named, uv starts all that the computer has.
     command += ["--python", sys.executable, "--python-version", target.python]
     command += ["--python-platform", UV_PLATFORMS[target.platform]]
-    _run([*command, str(source)], folder, f"{source.name} for {target}")
+    (temporary / "more.txt").write_text("\n".join(wanted.more))
+    command += [str(source), str(temporary / "more.txt")]
+    what = f"resolve {wanted.source or 'packages'} for {target}"
+    try:
+        _run([*command, "--no-build"], folder, what)
+    except CollaError:
+        if not wanted.may_build:
+            raise
+        _run(command, folder, what)
     try:
         return msgspec.toml.decode(lock.read_bytes(), type=_Resolved)
     except (OSError, msgspec.DecodeError) as error:
         raise CollaError("packages_missing", f"What uv resolved cannot be read: {error}.", UV_HINT) from None
 
 
-def _run(command: list[str], folder: Path, what: str) -> None:
+def _run(command: list[str], folder: Path, what: str, hint: str = RESOLVE_HINT) -> None:
+    cannot = f"{Path(command[0]).name} cannot {what}"
     try:
         done = subprocess.run(
             command, cwd=folder, capture_output=True, text=True, timeout=RESOLVE_S_MAX, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CollaError("packages_missing", f"uv cannot resolve {what}: {error}.") from None
+        raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None
     if done.returncode != 0:
-        said = " ".join(done.stderr.split())[-600:]
-        hint = "Every package is needed as a wheel for that version and platform; `[python]` in colla.toml names others."
-        raise CollaError("packages_missing", f"uv cannot resolve {what}: {said}.", hint)
+        raise CollaError(
+            "packages_missing", f"{cannot}: {' '.join(done.stderr.split())[-600:].rstrip('.')}.", hint
+        )
+
+
+def _build(
+    uv: str, package: _Package, hashes: frozenset[str], target: Target, folder: Path, temporary: Path
+) -> _Package:
+    """The package with a wheel, built from its source once for all targets."""
+    place = temporary / f"{package.name}-{package.version}"
+    if not place.exists():
+        place.mkdir()
+        source = _source_of(package, hashes, folder, place)
+        if source.suffix != ".whl":
+            command = [
+                uv,
+                "build",
+                "--wheel",
+                "--python",
+                sys.executable,
+                "--out-dir",
+                str(place),
+                str(source),
+            ]
+            _run(command, folder, f"build {package.name}", BUILD_HINT)
+    wheel = next(place.glob("*.whl"))
+    if not wheel.name.endswith("-none-any.whl") and target != _here():
+        message = f"{package.name} has no wheel for {target}, and what is compiled here is for {_here()}."
+        raise CollaError(
+            "packages_missing", message, "Deploy from such a computer, or change `[python]` in colla.toml."
+        )
+    made = _File({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
+    return _Package(package.name, wheel.name.split("-")[1], (made,))
+
+
+def _source_of(package: _Package, hashes: frozenset[str], folder: Path, place: Path) -> Path:
+    """Its archive or folder on this computer."""
+    if package.vcs is not None:
+        _run(["git", "clone", "--quiet", "--", package.vcs.url, "source"], place, f"fetch {package.name}")
+        _run(["git", "checkout", "--quiet", package.vcs.commit], place / "source", f"fetch {package.name}")
+        return place / "source" / package.vcs.subdirectory
+    one = package.sdist or package.archive or package.directory or _File()
+    # Versions of uv disagree on whether a path counts from the lock or from where it was asked.
+    path = next((base / one.path for base in (folder, place.parent) if (base / one.path).exists()), folder)
+    if package.directory is not None:
+        return path
+    url, expected = one.url or path.resolve().as_uri(), one.hashes.get("sha256", "")
+    if hashes and expected not in hashes:
+        raise CollaError(
+            "packages_missing", f"The hashes that the folder gives do not allow the source of {package.name}."
+        )
+    archive = place / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
+    _download(url, archive, expected, WHEELHOUSE_BYTES_MAX)
+    return archive
 
 
 def _fetch(
@@ -230,7 +351,7 @@ def _fetch(
         raise CollaError(
             "packages_missing",
             f"There is no wheel of {what}.",
-            "Folders and repositories as packages cannot travel.",
+            "`colla deploy` builds one.",
         )
     one = package.wheels[0]
     expected = one.hashes.get("sha256", "")
@@ -267,6 +388,6 @@ def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
                 file.write(block)
     except (OSError, urllib.error.URLError) as error:
         raise CollaError("fetch_failed", f"{shown} could not be fetched: {error}.", "Try again.") from None
-    if hasher.hexdigest() != expected:
+    if expected and hasher.hexdigest() != expected:
         raise CollaError("fetch_failed", f"{shown} is not what its hash says.", "Try again.")
     return size

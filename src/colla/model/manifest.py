@@ -46,6 +46,8 @@ FILES_MAX = 200_000
 PATH_BYTES_MAX = 1024
 COMPONENT_BYTES_MAX = 255
 DEPTH_MAX = 32
+LINKS_NAME = ".colla-links"
+"""Objects have no links. A program's are written into this file at its top, as JSON: where each leads, both counted from the top."""
 
 # What one element adds to an encoded manifest at most; the builder closes a part before the sum gets too long.
 _ENTRY_BYTES = 16

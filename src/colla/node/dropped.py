@@ -30,7 +30,7 @@ from colla.client.deploying import (
     Said,
     name_like,
     plan_deploy,
-    staged,
+    prepared,
 )
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.model.errors import CollaError
@@ -146,14 +146,14 @@ class Dropped:
         # Packages are fetched and images unpacked meanwhile: nobody else waits for that.
         staging = contextlib.ExitStack()
         try:
-            ready = await asyncio.to_thread(
-                staging.enter_context, staged(plan.path, plan.packages, files=plan.files)
-            )
+            ready = await asyncio.to_thread(staging.enter_context, prepared(plan, may_build=False))
             done = await self._node.files.put(PutOrder(ready.folder, exclude=is_left_out))
         finally:
             await asyncio.to_thread(staging.close)
         held = existing.replicas if existing is not None else None
-        request = plan.request_for(done.stored.object.hex(), done.stored.content_bytes, held)
+        request = plan.keeping(ready.volumes).request_for(
+            done.stored.object.hex(), done.stored.content_bytes, held
+        )
         return await deploy(Call(self._node, request, {}))
 
 
@@ -178,7 +178,12 @@ def recognise(folder: Path, name: str = "") -> DeployPlan:
     if root is folder:
         said = Said(name=said.name or SEVERAL)
     try:
-        return plan_deploy(root, said)
+        plan = plan_deploy(root, said)
+        done = root / plan.build.output if plan.build and plan.build.output else None
+        if done is not None and (done / "index.html").is_file():
+            return plan_deploy(done, Said(name=plan.specification.name))
+        if not plan.from_recipe:
+            return plan
     except CollaError as error:
         if error.code != "not_recognised":
             raise

@@ -517,7 +517,11 @@ class Replicas:
             # Whatever else lies there was left by a crash, or changed by a program that runs unsandboxed. Room was found for
             # the size that the owner signed; a forged object that repeats its chunks would take any.
             return await self._store.materialise(
-                specification.object, path, replace=True, bytes_max=specification.object_bytes
+                specification.object,
+                path,
+                replace=True,
+                bytes_max=specification.object_bytes,
+                links=specification.environment == "process",
             )
 
     async def _forget(self, replica: ReplicaId) -> None:

@@ -40,8 +40,7 @@ def project(folder: Path) -> Path:
 async def test_modules_are_found_and_a_memory_limit_is_no_harm(programs, get, tmp_path):
     plan = plan_deploy(project(tmp_path / "shop"))
     assert (plan.specification.environment, plan.warnings) == ("process", ())
-    # Objects have no links: what the link leads to lies there as a file of its own.
-    artifact = shutil.copytree(tmp_path / "shop", programs.folder / "shop")
+    artifact = shutil.copytree(tmp_path / "shop", programs.folder / "shop", symlinks=True)
     spec = programs.spec(artifact, command=plan.specification.command, limits=Limits(memory_bytes=256 << 20))
     assert await get(await programs.ready(spec)) == (200, b"from a module")
     await programs.client.stop(spec.replica_id, 5.0)

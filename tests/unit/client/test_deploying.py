@@ -71,7 +71,7 @@ def test_a_program_is_recognised(
 
 
 def test_a_front_end_with_a_package_is_a_site(tmp_path: Path) -> None:
-    plan = plan_deploy(fill(tmp_path, "index.html", package__json='{"scripts": {"build": "vite"}}'))
+    plan = plan_deploy(fill(tmp_path, "index.html", package__json='{"scripts": {"lint": "eslint"}}'))
     assert plan.specification.environment == "static"
 
 
@@ -149,7 +149,7 @@ def test_an_unreadable_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyP
         (("app.py", "main.py"), "ambiguous"),
         (("index.html", "app.py"), "ambiguous"),
         (("compose.yaml", "web/x"), "not_recognised"),
-        (("Dockerfile",), "not_recognised"),
+        (("go.mod",), "not_recognised"),
         (("one.wasm", "two.wasm"), "ambiguous"),
         (("image.tar.gz",), "not_recognised"),
         (("Procfile",), "not_recognised"),
@@ -254,7 +254,11 @@ def test_databases_that_would_be_lost_are_told(tmp_path: Path) -> None:
     with sqlite3.connect(tmp_path / "data" / "shop.sqlite3") as database:
         database.execute("create table t (x)")
     database.close()
-    warnings = plan_deploy(tmp_path, Said(name="x")).warnings
+    plan = plan_deploy(tmp_path, Said(name="x"))
+    warnings = (*plan.warnings, plan.proposal)
+    (tmp_path / "colla.toml").write_text(plan.proposal.rpartition(": ")[2])
+    kept = plan_deploy(tmp_path, Said(name="x"))
+    assert kept.specification.keeps.folders == ("/app/data",) and not kept.proposal
     assert any("data/shop.sqlite3" in text and "lost" in text for text in warnings)
     assert not any("fake.db" in text for text in warnings)
     assert any(".env" in text for text in warnings)
@@ -283,23 +287,6 @@ def test_packages_that_are_named_and_not_there_have_to_travel(tmp_path: Path) ->
     (folder / "colla.toml").unlink()
     fill(folder, "flask-3.dist-info/METADATA")
     assert plan_deploy(folder, Said(name="x")).packages is None
-
-
-def test_node_modules_that_nobody_installs_are_told(tmp_path: Path) -> None:
-    (tmp_path / "package.json").write_text(
-        '{"scripts": {"start": "serve-it --fast"}, "dependencies": {"a": "1"}}'
-    )
-    plan = plan_deploy(tmp_path, Said(name="x"))
-    assert "node_modules" in plan.warnings[0] and plan.specification.command == ("serve-it", "--fast")
-    fill(tmp_path, "node_modules/a/bin/serve.js")
-    (tmp_path / "node_modules" / ".bin").mkdir()
-    (tmp_path / "node_modules" / ".bin" / "serve-it").symlink_to("../a/bin/serve.js")
-    plan = plan_deploy(tmp_path, Said(name="x"))
-    assert not plan.warnings and plan.specification.command == (
-        "node",
-        "node_modules/a/bin/serve.js",
-        "--fast",
-    )
 
 
 def test_health_is_checked_in_one_way(tmp_path: Path) -> None:

@@ -134,7 +134,7 @@ def test_files_become_a_layer_on_top(tmp_path: Path) -> None:
     names = []
     for _ in range(2):
         with staged(image_of(tmp_path, about), files=files) as ready:
-            assert not ready.warning
+            assert not ready.volumes
             (entry,) = json.loads((ready.folder / "manifest.json").read_bytes())
             config = json.loads((ready.folder / entry["Config"]).read_bytes())
             layer = (ready.folder / entry["Layers"][1]).read_bytes()
@@ -161,9 +161,9 @@ def test_an_image_that_names_no_layers_gets_none(tmp_path: Path, about: dict[str
         add_files(folder, [AddedFile("/a", b"", 0o444)])
 
 
-def test_what_an_image_would_lose_is_said(tmp_path: Path) -> None:
+def test_what_an_image_keeps_is_known(tmp_path: Path) -> None:
     with staged(image_of(tmp_path, {"config": {"Volumes": {"/var/lib/data": {}}}})) as ready:
         assert volumes(ready.folder) == ("/var/lib/data",)
-        assert "/var/lib/data" in ready.warning and "lost" in ready.warning
+        assert ready.volumes == ("/var/lib/data",)
     with staged(image_of(tmp_path, {"config": None})) as ready:
-        assert not ready.warning
+        assert not ready.volumes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shutil
 from pathlib import Path
 
 import pytest
@@ -111,3 +112,22 @@ def test_targets_have_names_of_files() -> None:
     assert Target.of_lock("../python3.12-linux-x86_64.txt") is None
     compiled = LockedWheel("a", "1", "0" * 64, "a-1-cp312-cp312-manylinux_2_28_x86_64.whl")
     assert not compiled.fits_everywhere
+
+
+@pytest.mark.parametrize("line", ["old", "./old-1.0"])
+def test_what_exists_only_as_source_is_built_if_it_may_be(service: Path, tmp_path: Path, line: str) -> None:
+    source = service / "old-1.0"
+    support.make_wheel(source, "old", {"old.py": ""}, needs="words")
+    (source / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]'
+    )
+    (source / "make.py").write_text(
+        "import shutil\ndef build_wheel(to, *_, **__): return shutil.copy('old-1.0-py3-none-any.whl', to).split('/')[-1]"
+    )
+    shutil.make_archive(str(tmp_path / "shelf" / source.name), "gztar", service, source.name)
+    (service / "requirements.txt").write_text(line)
+    with pytest.raises(CollaError), staged(service, PackagesWanted("requirements.txt", TARGETS)):
+        pass
+    with staged(service, PackagesWanted("requirements.txt", TARGETS, may_build=True)) as ready:
+        lock = read_lock((ready.folder / "wheelhouse" / TARGETS[1].lock).read_text())
+        assert [wheel.name for wheel in lock] == ["old", "words"]

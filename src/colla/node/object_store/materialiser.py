@@ -34,6 +34,7 @@ from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
     FILES_MAX,
+    LINKS_NAME,
     BadManifest,
     BadPath,
     Built,
@@ -45,6 +46,7 @@ from colla.model.manifest import (
     Piece,
     Slice,
     check_entries,
+    check_path,
     check_size,
     content_size,
     file_count,
@@ -56,6 +58,8 @@ from colla.node.object_store.shelf import Shelf
 
 MARK_BYTES_MAX = 64 * 1024
 """A mark holds two paths; anything longer is not ours."""
+LINKS_MAX = 20_000
+LINKS_BYTES_MAX = 8 << 20
 LOCKS = 64
 """Targets share this many locks: two that meet wait for each other without need, which is rare."""
 _READ_ONLY = 0o444
@@ -100,7 +104,9 @@ class Materialiser:
                 if mark is None or not mark.finished or not Path(mark.target).exists():
                     path.unlink()
 
-    def materialise(self, object_id: ObjectId, target: Path, *, replace: bool, bytes_max: int | None) -> None:
+    def materialise(
+        self, object_id: ObjectId, target: Path, *, replace: bool, bytes_max: int | None, links: bool = False
+    ) -> None:
         """Make `target` the folder (or the file) that the object is. See `ObjectStore.materialise`."""
         target = Path(os.path.abspath(target))  # noqa: PTH100 (keeps a link in the path a link)
         with self._lock_of(target), disk_errors(target):
@@ -115,7 +121,7 @@ class Materialiser:
                     return
                 if not replace:
                     raise _taken(target)
-            self._write(object_id, target, lambda place: self._write_files(object_id, place, True))
+            self._write(object_id, target, lambda place: self._write_files(object_id, place, True, links))
 
     def give(
         self, object_id: ObjectId, target: Path, *, replace: bool, write: Callable[[Path], None] | None = None
@@ -179,7 +185,7 @@ class Materialiser:
         # Written last: no file of an untouched target has changed after its mark.
         mark_path.write_bytes(msgspec.msgpack.encode(msgspec.structs.replace(mark, finished=True)))
 
-    def _write_files(self, object_id: ObjectId, place: Path, read_only: bool) -> None:
+    def _write_files(self, object_id: ObjectId, place: Path, read_only: bool, links: bool = False) -> None:
         mode = _READ_ONLY if read_only else _WRITABLE
         chunks = _LastChunk(self._shelf)
         manifest = self._shelf.manifest(object_id)
@@ -196,6 +202,8 @@ class Materialiser:
                     folders.update(dict.fromkeys(_between(place, path.parent)))
                 mode_of_file = mode | (0o111 if entry.executable else 0)
                 _write_file(path, map(chunks.read, slices), mode_of_file)
+        if links and (place / LINKS_NAME).is_file():
+            _make_links(place)
         if read_only:
             for made in folders:
                 made.chmod(0o555)
@@ -205,7 +213,12 @@ class Materialiser:
         if not self._has_files(object_id, target, self._written_this_boot(object_id, target)):
             return False
         manifest = self._shelf.manifest(object_id)
-        there = sum(len(names) for _, _, names in os.walk(target))
+        linked = (target / LINKS_NAME).is_file()
+        there = sum(
+            not (linked and Path(folder, name).is_symlink())
+            for folder, _, names in os.walk(target)
+            for name in names
+        )
         return isinstance(manifest, FileManifest) or there == file_count(manifest)
 
     def _has_files(self, object_id: ObjectId, target: Path, unchanged_since_ns: int | None) -> bool:
@@ -230,6 +243,27 @@ class Materialiser:
 
     def _mark_path(self, target: Path) -> Path:
         return self._marks / digest(os.fsencode(target)).hex()
+
+
+def _make_links(place: Path) -> None:
+    """None leads out: each lies in a real folder, goes up through real folders only, and from there only down. Raises `BadManifest`."""
+    try:
+        with (place / LINKS_NAME).open("rb") as file:
+            links = msgspec.json.decode(file.read(LINKS_BYTES_MAX), type=dict[str, str])
+        folders: set[Path] = set()
+        for path, target in links.items():
+            check_path(path)
+            check_path(path if target == "." else target)
+            folders.update(Path(path).parents)
+            if len(links) + len(folders) > LINKS_MAX:
+                raise BadManifest(f"A program has at most {LINKS_MAX} links, with the folders they lie in.")
+        # All folders first: a link in the place of one then fails, and none is ever followed.
+        for folder in sorted(folders):
+            (place / folder).mkdir(exist_ok=True)
+        for path, target in links.items():
+            (place / path).symlink_to("../" * path.count("/") + target)
+    except (*UNDECODABLE, BadPath, FileExistsError) as error:
+        raise BadManifest(f"Its links cannot be made: {error}") from None
 
 
 def _exists(target: Path) -> bool:

@@ -659,15 +659,18 @@ class ObjectStore:
         *,
         replace: bool = False,
         bytes_max: int | None = None,
+        links: bool = False,
     ) -> Path:
         """Make `target` the folder (or the file) that the object is; nothing happens if it is already.
 
         All or nothing. Something else at `target` is an error (`target_exists`) unless `replace`. An object
         with more than `bytes_max` bytes of content is refused (`too_large`): repeated chunks make a small
-        object a large folder. Raises as `read_chunk`, and `disk_full`.
+        object a large folder. With `links` those of a program are made (`LINKS_NAME`). Raises as `read_chunk`, and `disk_full`.
         """
         await self._run(
-            lambda: self._materialiser.materialise(object_id, target, replace=replace, bytes_max=bytes_max)
+            lambda: self._materialiser.materialise(
+                object_id, target, replace=replace, bytes_max=bytes_max, links=links
+            )
         )
         return target
 

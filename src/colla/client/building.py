@@ -1,0 +1,106 @@
+"""What is done to a project on the deploying computer before it is stored: its own build is run, its files are gathered.
+
+A build runs as its owner would run it, in the folder and with the owner's rights: only `colla deploy` asks for one, never a node.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from colla.client.frameworks import Build
+from colla.model.errors import CollaError
+from colla.model.manifest import LINKS_NAME
+
+LINES_SHOWN: Final = 15
+NOT_TAKEN: Final = frozenset({".venv", "__pycache__", ".git"})
+"""Folders that no executor needs, beside virtual environments of other names."""
+
+
+def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) -> Path:
+    """Run the build; the folder to deploy then. Raises `CollaError`: `tool_missing`, `build_failed`."""
+    own = [str(path.parent.resolve() / "bin") for path in sorted(folder.glob("*/pyvenv.cfg"))]
+    search = os.pathsep.join([*own, os.environ.get("PATH", os.defpath)])
+    lines = " && ".join(map(shlex.join, build.commands))
+    then = f"colla deploy {shlex.quote(str(folder / build.output))} --name {name}"
+    before = _first_pages(folder)
+    for command in build.commands:
+        if shutil.which(command[0], path=search) is None:
+            hint = f"Install it, or run `{lines}` where it is, then: {then}"
+            raise CollaError("tool_missing", f"{name} has to be built, and {command[0]} is not here.", hint)
+        _run(command, folder, search, tell)
+    if not build.output:
+        return folder
+    pages, usual = _first_pages(folder), folder / build.output
+    written = [path for path, at in pages.items() if before.get(path) != at]
+    if usual in written or (usual in pages and not written):
+        return usual
+    if not written:
+        hint = (
+            "Deploy the folder that it writes; or, if it makes a program, say how that starts: --command '…'"
+        )
+        raise CollaError("build_failed", f"`{lines}` left no index.html.", hint)
+    return written[0]
+
+
+def _first_pages(folder: Path) -> dict[Path, int]:
+    """The folders that have an index.html, the nearest first, with when it was written."""
+    tops = [path for path in sorted(folder.iterdir()) if path.is_dir() and path.name != "node_modules"]
+    pages = (page for depth in range(3) for top in tops for page in top.glob("*/" * depth + "index.html"))
+    return {page.parent: page.lstat().st_ctime_ns for page in pages}
+
+
+def _run(command: tuple[str, ...], folder: Path, search: str, tell: Callable[[str], None]) -> None:
+    line, last = shlex.join(command), deque[str](maxlen=LINES_SHOWN)
+    tell(f"running `{line}`")
+    with subprocess.Popen(
+        command,
+        cwd=folder,
+        env=os.environ | {"PATH": search, "NO_COLOR": "1"},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+    ) as process:
+        said = (text.rstrip()[:300] for text in process.stdout or ())
+        last.extend(f"\n  | {text}" for text in said if text and not text.lstrip().startswith("at "))
+    if process.returncode:
+        message = f"`{line}` ended with code {process.returncode}.{''.join(last)}"
+        raise CollaError(
+            "build_failed", message, f"Make that command work in {folder.resolve()}, and deploy again."
+        )
+
+
+def gather(folder: Path, into: Path) -> None:
+    """Put a program's files into the empty folder `into`. Links that stay inside are written down, to be made again where it runs."""
+    root, links = folder.resolve(), {}
+
+    def leave_out(directory: str, names: list[str]) -> list[str]:
+        left = []
+        for path in (Path(directory, name) for name in names):
+            if path.name in (*NOT_TAKEN, LINKS_NAME) or path == into.parent or (path / "pyvenv.cfg").exists():
+                left.append(path.name)
+            elif path.is_symlink() and (target := Path(os.path.realpath(path))).is_relative_to(root):
+                links[path.relative_to(root).as_posix()] = target.relative_to(root).as_posix()
+                left.append(path.name)
+        return left
+
+    def share(source: str, target: str) -> None:
+        try:
+            os.link(source, target, follow_symlinks=False)
+        except OSError:  # Another file system.
+            shutil.copy2(source, target, follow_symlinks=False)
+
+    shutil.copytree(root, into, symlinks=True, ignore=leave_out, copy_function=share, dirs_exist_ok=True)
+    into.chmod(0o700)
+    if links:
+        (into / LINKS_NAME).write_bytes(msgspec.json.encode(links, order="sorted"))

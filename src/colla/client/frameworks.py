@@ -1,0 +1,389 @@
+"""How the project in a folder is started or built, as its framework means it.
+
+Files are read, never run. Imports tell which kind of application a file has, never which packages are needed. Invariant: a program that
+starts a server in a way of its own is left to do so; it is found where it listens.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from colla.model.errors import CollaError
+
+MIB: Final = 1 << 20
+SOURCE_BYTES_MAX: Final = 1 << 20
+SOURCES_MAX: Final = 200
+"""So many files of a folder are read, and so much of each."""
+
+
+class Build(msgspec.Struct, frozen=True):
+    """Commands to run in the folder first. `output`: where they usually leave a web site; empty for a program."""
+
+    commands: tuple[tuple[str, ...], ...]
+    output: str = ""
+
+
+class Way(msgspec.Struct, frozen=True):
+    """What `source` suggests: a command `line`, or none for a web site. `settled` when it leaves no doubt."""
+
+    line: str
+    source: str
+    settled: bool = False
+    build: Build | None = None
+    framework: str = ""
+    """The Python package without which it cannot run."""
+    server: str = ""
+    """The Python package that `line` needs, whether or not the folder names it."""
+    added: dict[str, str] = {}
+    """Files of ours that `line` needs beside the folder's own."""
+    memory_bytes: int = 128 * MIB
+    local_only: bool = False
+    """Whether it answers to names below `localhost` alone: gateways have to translate all others."""
+
+
+def ways_of(folder: Path, top: frozenset[str]) -> list[Way]:
+    """All that the names at its top suggest; several are a question to its owner. Raises `CollaError`: `unreadable`, `not_recognised`."""
+    if "Procfile" in top:
+        return [Way(_procfile_line(folder / "Procfile"), "Procfile", True)]
+    found = [*_node_ways(folder, top), *_python_ways(folder, top), *_php_ways(folder, top)]
+    programs = [way for way in found if way.line]
+    return [way for way in programs if way.settled] or [*_site_ways(top)][:1] or programs or found
+
+
+def _procfile_line(path: Path) -> str:
+    kinds = []
+    for line in _text(path).splitlines():
+        kind, separator, command = line.partition(":")
+        if separator and kind.strip() == "web" and command.strip():
+            return command
+        if separator and not line.lstrip().startswith("#"):
+            kinds.append(kind.strip())
+    found = f" (it has: {', '.join(kinds)})" if kinds else ""
+    raise CollaError(
+        "not_recognised", f"{path} has no line `web: COMMAND`{found}.", "Add one, or give --command."
+    )
+
+
+def _text(path: Path) -> str:
+    """The beginning of a file; empty where there is none."""
+    if not path.is_file():
+        return ""
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
+        return file.read(SOURCE_BYTES_MAX)
+
+
+# -- Python
+
+PYTHON_STARTS: Final = ("app.py", "main.py", "server.py", "__main__.py")
+USUAL_MODULES: Final = (
+    "asgi",
+    "wsgi",
+    "streamlit_app",
+    "app",
+    "main",
+    "application",
+    "server",
+    "api",
+    "__init__",
+)
+NO_SOURCES: Final = ("tests", "test", "docs", "examples", "node_modules", "pages", "migrations")
+ASGI: Final = ("fastapi", "starlette", "quart", "litestar", "blacksheep", "shiny")
+WSGI: Final = ("flask", "bottle", "falcon", "pyramid")
+SELF_SERVING: Final = (
+    "gradio",
+    "nicegui",
+    "dash",
+    "aiohttp",
+    "tornado",
+    "cherrypy",
+    "sanic",
+    "flask_socketio",
+)
+SERVES: Final = re.compile(r"\b(run|run_app|run_server|serve|serve_forever|launch|listen|quickstart|start)\(")
+ONLY_SERVES: Final = re.compile(
+    r"(import|from) |(port|host|debug) = |print\(|((app|application|uvicorn)\.)?run\("
+)
+# One process with threads: several would each have a memory of their own.
+GUNICORN: Final = "python3 -m gunicorn --bind $HOST:$PORT --workers 1 --threads 16 --graceful-timeout 3"
+UVICORN: Final = "python3 -m uvicorn --host $HOST --port $PORT"
+STREAMLIT: Final = (
+    "--server.address $HOST --server.port $PORT --server.headless true"
+    " --server.fileWatcherType none --browser.gatherUsageStats false"
+)
+DJANGO_START: Final = '''"""Added by colla: the project's application, with its static files, and its database migrated where that is kept."""
+import os
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", {settings!r})
+
+from django.apps import apps
+from django.core.management import call_command
+from django.core.servers.basehttp import get_internal_wsgi_application
+from django.db import connection
+
+application = get_internal_wsgi_application()
+if connection.vendor == "sqlite" and "COLLA_DATA" in os.environ:
+    if os.access(os.path.dirname(os.path.abspath(connection.settings_dict["NAME"])), os.W_OK):
+        call_command("migrate", interactive=False)
+        connection.close()
+if apps.is_installed("django.contrib.staticfiles"):
+    from django.contrib.staticfiles.handlers import StaticFilesHandler
+
+    application = StaticFilesHandler(application)
+'''
+
+
+def _python_ways(folder: Path, top: frozenset[str]) -> list[Way]:
+    named = re.search(r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""", _text(folder / "manage.py"))
+    if named:
+        added = {"colla_django.py": DJANGO_START.format(settings=named[1])}
+        line = f"{GUNICORN} colla_django:application"
+        local_only = "ALLOWED_HOSTS = []" in _text(folder / f"{named[1].replace('.', '/')}.py")
+        return [
+            Way(line, "Django, manage.py", True, None, "django", "gunicorn", added, 256 * MIB, local_only)
+        ]
+    paths = _sources(folder, "py")
+    imported = {name for path in paths for name in _imports(_text(folder / path))}
+    found = {path: way for path in paths if (way := _application(path, _text(folder / path), imported))}
+    scripts: list[str] = [name for name in PYTHON_STARTS if name in top]
+    best = [path for path in found if _rank(path) == min(map(_rank, found))]
+    # A script of a usual name that serves knows best what has to be done before.
+    leads = [name for name in scripts if Path(name) not in found and SERVES.search(_text(folder / name))]
+    if best and not leads:
+        return [found[path] for path in best]
+    if not scripts and len(paths) == 1 and paths[0].name in top and "index.html" not in top:
+        scripts = [paths[0].name]
+    return [
+        Way(shlex.join(("python3", "." if name == "__main__.py" else name)), name)
+        for name in leads or scripts
+    ]
+
+
+def _sources(folder: Path, suffix: str) -> list[Path]:
+    found = (path for place in ("", "*/", "src/*/") for path in sorted(folder.glob(f"{place}*.{suffix}")))
+    paths = (path.relative_to(folder) for path in found if not path.name.startswith(("test_", "conftest")))
+    return [path for path in paths if path.parts[0] not in NO_SOURCES and path.parts[0][0] != "."][
+        :SOURCES_MAX
+    ]
+
+
+def _rank(path: Path) -> tuple[int, int]:
+    return len(path.parts), (*USUAL_MODULES, path.stem).index(path.stem)
+
+
+def _imports(text: str) -> set[str]:
+    lines = re.findall(r"^\s*(?:from (\w+)|import ([\w., ]+))", text, re.MULTILINE)
+    return {name for line in lines for name in re.findall(r"(?:^|,) *(\w+)", "".join(line))}
+
+
+def _application(path: Path, text: str, project_imports: set[str]) -> Way | None:
+    """How the application in this file is served; None if it has none."""
+    imports, file = _imports(text), shlex.quote(str(path))
+    if "streamlit" in imports:
+        line = f"python3 -m streamlit run {file} {STREAMLIT}"
+        return Way(line, f"Streamlit, {path}", True, framework="streamlit", memory_bytes=512 * MIB)
+    script = Way(f"python3 {file}", str(path), True, memory_bytes=256 * MIB)
+    if imports.intersection(SELF_SERVING) and len(path.parts) == 1 and SERVES.search(text):
+        return script
+    framework = next(
+        (name for among in (imports, project_imports) for name in (*ASGI, *WSGI) if name in among), ""
+    )
+    try:
+        body = ast.parse(text).body
+    except (SyntaxError, ValueError, RecursionError):
+        return script if framework in imports else None  # Python itself says best what is wrong.
+    name, asynchronous = _object_in(body, framework)
+    if not name:
+        return None
+    if len(path.parts) == 1 and _starts_itself(body):
+        return Way(script.line, script.source, True)
+    parts = path.with_suffix("").parts
+    below_src = parts[0] == "src" and len(parts) > 1
+    module = ".".join(parts[below_src:]).removesuffix(".__init__")
+    if asynchronous or "falcon.asgi" in text:
+        server, line = "uvicorn", UVICORN + " --app-dir src" * below_src + " --factory" * name.endswith("()")
+        name = name.removesuffix("()")
+    else:
+        server, line = "gunicorn", GUNICORN + " --pythonpath src" * below_src
+    line += " " + shlex.quote(f"{module}:{name}")
+    return Way(line, f"{name} of {path}, by {server}", True, None, framework, server, {}, 256 * MIB)
+
+
+def _object_in(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
+    """What the application is called, a factory with `()`, and whether it is one of ASGI."""
+    found: dict[str, bool] = {}
+    for statement in body:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
+            needed = len(statement.args.args) - len(statement.args.defaults)
+            if statement.name in ("app", "application") and needed in (2, 3):
+                found[statement.name] = needed == 3
+            elif statement.name in ("create_app", "make_app") and framework and not needed:
+                found[f"{statement.name}()"] = framework in ASGI
+        elif isinstance(statement, ast.Assign | ast.AnnAssign) and isinstance(statement.value, ast.Call):
+            called = ast.unparse(statement.value.func).rpartition(".")[2].lower()
+            for target in statement.targets if isinstance(statement, ast.Assign) else [statement.target]:
+                usual = ast.unparse(target) in ("app", "application") and called not in ("celery", "typer")
+                if called == framework or (usual and (framework or "sgi" in called)):
+                    found[ast.unparse(target)] = framework in ASGI or "asgi" in called
+    name = min(found, key=lambda name: (name not in ("app", "application"), name.endswith("()")), default="")
+    return name, found.get(name, False)
+
+
+def _starts_itself(body: list[ast.stmt]) -> bool:
+    """Whether importing it would never end, or would leave out something that it does when it is run."""
+    for statement in body:
+        if isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test):
+            if not all(ONLY_SERVES.match(ast.unparse(one)) for one in statement.body):
+                return True
+        elif isinstance(statement, ast.Expr | ast.With | ast.Try) and re.search(
+            r"(^|\b(app|application|uvicorn)\.)run\(|\bserve(_forever)?\(", ast.unparse(statement)
+        ):
+            return True
+    return False
+
+
+# -- Node.js
+
+NODE_STARTS: Final = ("server", "app", "index", "main")
+LOCKS: Final = {"pnpm-lock.yaml": "pnpm", "yarn.lock": "yarn", "bun.lock": "bun", "bun.lockb": "bun"}
+FOR_DEVELOPERS: Final = re.compile(
+    r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|parcel|webpack|gatsby|docusaurus|eleventy|hexo)(?![\w./])"
+)
+"""Tools that make a web site; what they start is for whoever writes it."""
+
+
+def _node_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
+    package = _package(folder)
+    scripts = package["scripts"] if isinstance(package.get("scripts"), dict) else {}
+    start, builds = (str(scripts.get(name) or "") for name in ("start", "build"))
+    tool = next((tool for lock, tool in LOCKS.items() if lock in top), "npm")
+    needs = package.get("dependencies") or (builds and package.get("devDependencies"))
+    commands: tuple[tuple[str, ...], ...] = (
+        ((tool, "install"),) if needs and "node_modules" not in top else ()
+    )
+    commands += ((tool, "run", "build"),) if builds else ()
+    build = Build(commands) if commands else None
+    names = [
+        str(package.get("main")),
+        *(f"{name}.{end}" for name in NODE_STARTS for end in ("js", "mjs", "cjs")),
+    ]
+    if start and not (builds and FOR_DEVELOPERS.search(start)):
+        memory_bytes = (512 if start.startswith(("next", "nuxt")) else 256) * MIB
+        yield Way(start, "package.json", start.startswith("node "), build, memory_bytes=memory_bytes)
+    elif name := next((name for name in names if _listens(_text(folder / name))), ""):
+        yield Way(f"node {shlex.quote(name)}", name, True, build, memory_bytes=256 * MIB)
+    elif builds and (FOR_DEVELOPERS.search(builds) or "index.html" not in top):
+        output = "build" if "react-scripts" in builds or "docusaurus" in builds else "dist"
+        yield Way("", f"{tool} run build", True, Build(commands, output))
+    elif "node-red" in _needed(package):
+        yield Way("node-red", "Node-RED", True, build, memory_bytes=256 * MIB)
+
+
+def _listens(text: str) -> bool:
+    return bool(re.search(r"\.listen\(|\bserve\(", text) and re.search(r"\brequire\(|\bimport\b", text))
+
+
+def _package(folder: Path) -> dict[str, Any]:
+    path = folder / "package.json"
+    try:
+        package: Any = json.loads(_text(path) or "{}")
+    except ValueError as error:
+        raise CollaError("unreadable", f"{path} cannot be read: {error}.", "Correct it.") from None
+    return package if isinstance(package, dict) else {}
+
+
+def _needed(package: dict[str, Any]) -> list[str]:
+    return list(package["dependencies"]) if isinstance(package.get("dependencies"), dict) else []
+
+
+# -- PHP
+
+PHP: Final = "php -d display_errors=0 -d log_errors=1 -d session.save_path=$TMPDIR -S $HOST:$PORT"
+PHP_ROUTER: Final = r"""<?php
+// Added by colla: PHP's own server would hand out every file, and knows no first page but index.php.
+if (preg_match('~/\.(?!well-known/)|\.(db3?|sqlite3?)(-\w+)?$|^/colla\.toml$~i', $_SERVER['SCRIPT_NAME'])) {
+    http_response_code(404);
+} elseif ($_SERVER['SCRIPT_NAME'] === '/' && 'FIRST' !== '') {
+    header('Location: /FIRST');
+} else {
+    return false;
+}
+"""
+
+
+def _php_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
+    pages = sorted(name for name in top if re.fullmatch(r"[\w.-]+\.php", name))
+    root = next(
+        (name for name in ("public", ".", "web", "htdocs") if (folder / name / "index.php").is_file()), ""
+    )
+    if root or pages:
+        build = Build((("composer", "install"),)) if "composer.json" in top and "vendor" not in top else None
+        router = {".colla-router.php": PHP_ROUTER.replace("FIRST", "" if root else pages[0])}
+        yield Way(f"{PHP} -t {root or '.'} .colla-router.php", "PHP", True, build, added=router)
+
+
+# -- web sites that are made of something else
+
+GENERATORS: Final = (
+    *(({name}, "mkdocs build", "site") for name in ("mkdocs.yml", "mkdocs.yaml")),
+    *(({f"hugo.{end}"}, "hugo --baseURL /", "public") for end in ("toml", "yaml", "json")),
+    ({"archetypes", "content"}, "hugo --baseURL /", "public"),
+    ({"config.toml", "content", "templates"}, "zola build --base-url /", "public"),
+    ({"_config.yml", "Gemfile"}, "bundle exec jekyll build", "_site"),
+    ({"_config.yml", "_posts"}, "jekyll build", "_site"),
+    ({"book.toml"}, "mdbook build", "book"),
+    ({"conf.py", "index.rst"}, "sphinx-build . _build/html", "_build/html"),
+    ({"pelicanconf.py"}, "pelican content", "output"),
+)
+"""The names by which each is known, its command, and where it leaves the site."""
+
+
+def _site_ways(top: frozenset[str]) -> Iterator[Way]:
+    for names, line, output in GENERATORS:
+        if names <= top:
+            yield Way("", line, True, Build((tuple(line.split()),), output))
+
+
+# -- programs that write
+
+WRITERS: Final = (
+    (r"\bnode-red\b", "Node-RED saves its flows", "~"),
+    (r"\bn8n\b", "n8n saves its workflows", "~"),
+    (r"\btiddlywiki\b", "TiddlyWiki saves its pages", "."),
+    (r"\bradicale\b.*--storage", "Radicale saves its calendars", "."),
+    (r"\bpocketbase\b", "PocketBase has a database", "."),
+    (r"django\.db\.backends\.sqlite3", "Django has its database in a file", "."),
+    (
+        r"""sqlite3\.connect\((?!["']:memory:)|sqlite:///\w|sqlite:///\.|["'](better-|node:)?sqlite3?["':]|new SQLite3""",
+        "It uses SQLite",
+        ".",
+    ),
+    (
+        r"\b(shelve\.open|TinyDB|file_put_contents|move_uploaded_file|writeFile(Sync)?)\(|\b(lowdb|nedb|multer)\b",
+        "It writes files",
+        ".",
+    ),
+)
+"""What shows in its command, dependencies or sources; what that means; and the folder to keep."""
+
+
+def sign_of_writing(folder: Path, command: tuple[str, ...]) -> tuple[str, str] | None:
+    """Why the program seems to write what should last, and the folder to keep."""
+    sources = [path for suffix in ("py", "js", "mjs", "php") for path in _sources(folder, suffix)]
+    texts = [
+        " ".join(command),
+        json.dumps(_needed(_package(folder))),
+        *(_text(folder / path) for path in sources),
+    ]
+    if any("COLLA_DATA" in text for text in texts):
+        return "It asks for $COLLA_DATA", "/data"
+    return next(
+        ((why, kept) for sign, why, kept in WRITERS if any(re.search(sign, text) for text in texts)), None
+    )
