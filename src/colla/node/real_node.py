@@ -210,15 +210,15 @@ class Node:
         links, replicas, asking = self.links, self.replicas, self.asking
         self.files = Files(core, self.objects, self.fetches, self.scrubber, asking, self.runner.post)
         resolver = NodeResolver(core, links, asking)
-        self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of)
+        self.tunnels = tunnels = NodeTunnels(core, links, replicas.endpoint_of, self.data)
         self.forwards = Forwards(resolver, tunnels, SystemRandom())
         passes = NodePasses(core, multicast=self.settings.now.lan_discovery)
         self.gateway = GatewayDoors(resolver, tunnels, self.notices.tell, Page(ROUTES, self).answer, passes)
         self.relaying = Relaying(core, links, self.settings)
         self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
-        self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver)
+        self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver, self.data)
         self.ways_door = WaysDoor(
-            core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses())
+            core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses()), self.data
         )
         self.bundle_door = BundleDoor(core, links, self.settings)
         self.programs = AttachedPrograms(self.settings, replicas, self.contribute)

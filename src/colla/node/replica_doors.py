@@ -40,12 +40,14 @@ from colla.environments.protocol import (
 from colla.environments.runtime import folder_for_sockets, listen_on, private_folder
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
-from colla.model.service import OUTGOING_USE, Service
+from colla.model.service import OUTGOING_USE
 from colla.model.text import clean
+from colla.node.data import Data
 from colla.node.files import Files, PutOrder
 from colla.node.logs import Notices
 from colla.node.replicas import Replicas
 from colla.node.runner import Asking
+from colla.node.service_access import held
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +73,7 @@ STATUS_OF_CODE: Final = {
     "busy": 429,
     "too_long": 413,
     "not_ready": 503,
+    "data_closed": 503,
     "quota_reached": 507,
     "no_room": 507,
 }
@@ -96,6 +99,7 @@ class GroupDoor:
         notices: Notices,
         files: Files,
         resolver: Resolver,
+        data: Data,
     ) -> None:
         self._core = core
         self._replicas = replicas
@@ -103,6 +107,7 @@ class GroupDoor:
         self._notices = notices
         self._files = files
         self._resolver = resolver
+        self._data = data
         self._serving: web.AppRunner | None = None
         self._asking = 0
         self._reports: dict[ReplicaId, deque[float]] = {}
@@ -136,6 +141,10 @@ class GroupDoor:
                 raise CollaError("busy", "Too many requests at once.", "Try again soon.")
             self._asking += 1
             try:
+                if request.method != "GET" and self._data.keeps(found[1]):
+                    # A name or an event may tell others of what the program has committed.
+                    await request.read()
+                    await self._data.confirmed(found[1], found[0])
                 return await answer(request, *found)
             finally:
                 self._asking -= 1
@@ -328,6 +337,7 @@ class WaysDoor:
         replicas: Replicas,
         reach: Callable[[str, Asks], Awaitable[ByteStream]],
         home: Callable[[], Sequence[str]],
+        data: Data,
     ) -> None:
         """`reach` gives a stream to a replica of the service of that name, or raises `TunnelError`; `home` the addresses and names
         under which others reach this computer."""
@@ -335,6 +345,7 @@ class WaysDoor:
         self._replicas = replicas
         self._reach = reach
         self._home = home
+        self._data = data
         self._connections = Connections(self._lead, CONNECTIONS_MAX, "a way of a replica")
         self._serving: asyncio.Server | None = None
 
@@ -360,16 +371,15 @@ class WaysDoor:
         except (TimeoutError, ValueError):
             raise TunnelError("malformed", "it does not say where") from None
         token, _, where = line.decode("utf-8", "replace").strip().partition(" ")
-        service = self._service(token)
-        if service is None:
+        found = self._replicas.of_token(token)
+        if found is None or (service := self._core().catalogue.service(found[1])) is None:
             return
         specification = service.specification
         if where == OUTGOING_USE:
             if specification.outgoing and self._core().contribution.lets_out:
                 await serve_outgoing(program.reader, program.writer, self._home())
         elif where in specification.services_used:
-            await pump(program, await self._reach(where, ForService(service.id)))
-
-    def _service(self, token: str) -> Service | None:
-        found = self._replicas.of_token(token)
-        return self._core().catalogue.service(found[1]) if found is not None else None
+            await pump(
+                held(self._data, service.id, found[0], program),
+                await self._reach(where, ForService(service.id)),
+            )

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 from colla.access.doorkeeper import listener_of
 from colla.access.gateway import ENTER_PATH, Door, Gateway, Page
+from colla.access.holding import Held
 from colla.access.house import HouseGateway
 from colla.access.interface import (
     LOOPBACK,
@@ -43,6 +44,7 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service, is_disputed
+from colla.node.data import Data
 from colla.node.house_door import HouseDoor, NodePasses
 from colla.node.links import LinkError, Links
 from colla.node.runner import Asking, now
@@ -171,10 +173,11 @@ class NodeResolver:
 class NodeTunnels:
     """Implements `access.interface.Tunnels`: directly on this node, through the encrypted link elsewhere. And serves them."""
 
-    def __init__(self, core: Callable[[], Core], links: Links, endpoint_of: EndpointOf) -> None:
+    def __init__(self, core: Callable[[], Core], links: Links, endpoint_of: EndpointOf, data: Data) -> None:
         self._core = core
         self._links = links
         self._endpoint_of = endpoint_of
+        self._data = data
 
     async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
         header = TunnelHeader(service, replica, asks)
@@ -202,12 +205,27 @@ class NodeTunnels:
                 who_asks(self._core(), peer, header)
             except TurnedAway as refusal:
                 raise TunnelError("refused", str(refusal)) from None
-        connect = functools.partial(connect_replica, self._endpoint_of, header)
+        connect = functools.partial(self._connect, header)
         if raw:
             return await connect()
         return Reception(
             await connect(), lambda head: head + who_asks(self._core(), peer, header).encode(), connect
         )
+
+    async def _connect(self, header: TunnelHeader) -> ByteStream:
+        """Every connection to a program is made here, from near and far."""
+        if why := self._data.closed(header.service, header.replica):
+            raise TunnelError("refused", why)
+        return held(
+            self._data, header.service, header.replica, await connect_replica(self._endpoint_of, header)
+        )
+
+
+def held(data: Data, service: ServiceId, replica: ReplicaId, program: ByteStream) -> ByteStream:
+    """That stream to a replica's program; with what it says held back, if it keeps data."""
+    if not data.keeps(service):
+        return program
+    return Held(program, lambda: data.confirmed(service, replica), lambda: data.closed(service, replica))
 
 
 def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:

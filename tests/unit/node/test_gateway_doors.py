@@ -179,7 +179,7 @@ async def door_of() -> AsyncIterator[Any]:
             folder=folder,
             of_token=lambda token: (ReplicaId(b"r"), ServiceId(b"s")) if token == "right" else None,
         )
-        door = WaysDoor(lambda: core, replicas, reach, tuple)
+        door = WaysDoor(lambda: core, replicas, reach, tuple, SimpleNamespace(keeps=lambda service: False))
         doors.append(door)
         await door.open()
         return folder / "group" / "ways.sock"

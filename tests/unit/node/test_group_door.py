@@ -19,8 +19,8 @@ OWN, OTHER = ServiceId(b"\1" * 16), ServiceId(b"\2" * 16)
 
 
 def door_of(core: Any = None, replicas: Any = None) -> GroupDoor:
-    unused: Any = SimpleNamespace(ask=None)
-    return GroupDoor(lambda: core, replicas, unused, unused, unused, unused)
+    unused: Any = SimpleNamespace(ask=None, keeps=lambda service: False)
+    return GroupDoor(lambda: core, replicas, unused, unused, unused, unused, unused)
 
 
 class Names:
