@@ -78,7 +78,9 @@ class OneService:
     def services(self) -> Sequence[ListedService]:
         return ()
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
+    async def open(
+        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+    ) -> ByteStream:
         if not self.far_node:
             return await received(self.program)
         stream = await connect(UnixEndpoint(self.far_node), 1.0)

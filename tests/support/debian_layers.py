@@ -23,7 +23,7 @@ PACKAGES = {
     "python": "python3 python3-psycopg2 python3-redis",
 }
 NEEDLESS = re.compile(
-    r"(lib)?perl|.*-perl$|libllvm|libz3|locales|debconf|dpkg|galera|iproute2|passwd|fonts-|gawk|rsync"
+    r"(lib)?perl|.*-perl$|libllvm|libz3|locales|debconf|dpkg|galera|iproute2|passwd|fonts-|gawk|rsync|libx265|libsvt|libaom|libmagic"
 )
 """What only installing needs, or what is large and not used."""
 LEFT_OUT = (
@@ -33,6 +33,11 @@ LEFT_OUT = (
     "usr/share/locale",
     "usr/lib/*/gconv",
     "*/bitcode",
+    "usr/bin/aria*",
+    "usr/bin/myisam*",
+    "usr/bin/mariadb-[bcdpstuw]*",
+    "usr/bin/perror",
+    "usr/bin/re[ps][lo]*",
 )
 
 
@@ -73,6 +78,7 @@ def _make(name: str, folder: Path) -> Path:
         return {one for one in re.findall(r"^Inst (\S+)", plan, re.MULTILINE) if not NEEDLESS.match(one)}
 
     wanted = needed(PACKAGES[name]) - (set() if name == "base" else needed(BASE))
+    wanted = {one for one in wanted if name == "mariadb" or "mariadb" not in one}
     run(*apt, "-oAPT::Sandbox::User=root", "download", *sorted(wanted))
     for package in folder.glob("*.deb"):
         run("dpkg-deb", "--extract", package.name, "root")

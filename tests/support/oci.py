@@ -25,7 +25,7 @@ events_logger = "file"
 # The last line: where a user has one user id alone, files of images cannot have other owners.
 STORAGE_CONF = """
 [storage]
-driver = "vfs"
+driver = "{driver}"
 graphroot = "{folder}/graph"
 runroot = "{folder}/run"
 [storage.options.vfs]
@@ -59,10 +59,13 @@ def problem() -> str:
     return "" if BUSYBOX.exists() else "busybox-static is not installed"
 
 
-def podman_settings(folder: Path) -> dict[str, str]:
+def podman_settings(folder: Path, driver: str = "vfs") -> dict[str, str]:
     """Variables for whoever starts Podman, after whose settings everything of it stays in this folder."""
     folder.mkdir(exist_ok=True)
-    settings = {"containers.conf": CONTAINERS_CONF, "storage.conf": STORAGE_CONF.format(folder=folder)}
+    settings = {
+        "containers.conf": CONTAINERS_CONF,
+        "storage.conf": STORAGE_CONF.format(folder=folder, driver=driver),
+    }
     for name, text in settings.items():
         (folder / name).write_text(text)
     return {

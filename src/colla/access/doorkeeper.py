@@ -94,6 +94,13 @@ def listener_of(port: int) -> int | None:
     return None
 
 
+def senders_from(port: int) -> set[int]:
+    """The users who have that UDP port of this computer."""
+    tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
+    rows = (row for table in tables for row in _rows(table, b":%04X " % port))
+    return {int(row[7]) for row in rows if row[1].endswith(b":%04X" % port)}
+
+
 def _rows(table: Path, having: bytes) -> list[list[bytes]]:
     try:
         content = table.read_bytes()

@@ -1,4 +1,5 @@
 """Forwards: a local TCP port that leads to a live replica of one service: for HTTP, or for any protocol where the service is raw.
+Or to one of the further ports of its containers, by UDP too: each sender's datagrams travel in a tunnel of their own.
 
 Owns the listening ports and the connections through them. Invariants: each new
 connection goes to the nearest live replica (of a program: to the one of its asker's last connection), or the next one when that cannot be reached; once bytes flow, a
@@ -9,13 +10,16 @@ this computer are refused. As at the member's own door, so is what pages of othe
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
+from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from socket import socket
 
 from colla.access.courier import HealthMemory
-from colla.access.doorkeeper import system_tells, user_at
+from colla.access.doorkeeper import senders_from, system_tells, user_at
 from colla.access.gateway import (
     MADE_ELSEWHERE,
     ByName,
@@ -36,6 +40,7 @@ from colla.access.interface import (
     Resolver,
     TunnelError,
     Tunnels,
+    bind_datagrams,
     is_loopback,
     listen_as_localhost,
     listen_preferring,
@@ -44,6 +49,9 @@ from colla.access.interface import (
 from colla.access.reception import Reception, TurnedAway
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
 from colla.model.errors import CollaError
+from colla.model.service import Port
+
+log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 256
 """Open connections per forward; further ones are closed at once."""
@@ -55,6 +63,10 @@ NEXT_AFTER_S = 1.0
 LEAVE_AFTER_S = 2.0
 """The same for a program, whose other replicas do not know the asker."""
 AGAIN_AFTER_S = 0.25
+DATAGRAMS_MAX = 64
+"""That wait for one sender's tunnel; further ones are lost."""
+SILENT_S = 120.0
+"""Then a sender of datagrams is forgotten, as by a router (RFC 4787)."""
 
 # A page chooses its method, and might choose one so long that the first piece shows nothing else.
 _MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024,} ?\Z|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
@@ -64,7 +76,8 @@ _COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
 class Forward:
     """One open forward. `port` is where it listens."""
 
-    def __init__(self, forwards: Forwards, host_name: str, address: str, port: int) -> None:
+    def __init__(self, forwards: Forwards, host_name: str, address: str, port: int, to: Port | None) -> None:
+        self.to, self.udp = to, to is not None and to.protocol == "udp"
         self.host_name, self.address, self.port = host_name, address, port
         self._forwards = forwards
         self._connections = Connections(self._serve, CONNECTIONS_MAX, f"a connection to {host_name}")
@@ -93,9 +106,9 @@ class Forward:
             user = user_at(client.writer.get_extra_info("socket"))
             if user != os.geteuid():
                 raise TunnelError("refused", f"user {user} of this computer is not its member")
-        stream = await self._forwards.reach(self.host_name, ITS_MEMBER)
+        stream = await self._forwards.reach(self.host_name, ITS_MEMBER, self.to)
         located = self._forwards.resolver.locate(self.host_name)
-        if located is not None and located.raw:
+        if self.to.protocol == "tcp" if self.to else located is not None and located.raw:
             await pump(_NoBrowser(client.reader, client.writer), stream)
         else:
             await pump(client, Reception(stream, self._judge))
@@ -109,6 +122,99 @@ class Forward:
             raise TurnedAway(MADE_ELSEWHERE.status, MADE_ELSEWHERE.code, notice_text(MADE_ELSEWHERE).strip())
         # Browsers send the session of the member's door to every port of its name.
         return _COOKIES.sub(lambda cookies: without_session(cookies[0]), text).encode("latin-1")
+
+
+class _Sender:
+    """The datagrams of one sender as a `ByteStream`, each behind two bytes of length."""
+
+    def __init__(self, answer: Callable[[bytes], object]) -> None:
+        self.waiting: asyncio.Queue[bytes] = asyncio.Queue(DATAGRAMS_MAX)
+        self._answer = answer
+        self._sent = self._came = b""
+
+    async def read(self, at_most: int) -> bytes:
+        if not self._sent:
+            async with asyncio.timeout(SILENT_S):
+                data = await self.waiting.get()
+            self._sent = len(data).to_bytes(2) + data
+        piece, self._sent = self._sent[:at_most], self._sent[at_most:]
+        return piece
+
+    async def write(self, data: bytes) -> None:
+        self._came += data
+        while len(self._came) >= (end := 2 + int.from_bytes(self._came[:2])):
+            with suppress(BlockingIOError):  # Lost, as datagrams may be.
+                self._answer(self._came[2:end])
+            self._came = self._came[end:]
+
+    async def finish(self) -> None:
+        raise ConnectionResetError("the replica has ended")
+
+    async def abort(self) -> None:
+        """A sender is told nothing: its next datagram finds a replica anew."""
+
+
+class DatagramForward(Forward):
+    """One for UDP."""
+
+    async def listen(self, listener: socket) -> None:
+        self._socket = listener
+        self._senders: dict[tuple[str, int], tuple[_Sender, asyncio.Task[None]]] = {}
+        listener.setblocking(False)
+        asyncio.get_running_loop().add_reader(listener, self._receive)
+
+    def _receive(self) -> None:
+        with suppress(BlockingIOError, asyncio.QueueFull):
+            data, source = self._socket.recvfrom(0xFFFF)
+            if source not in self._senders:
+                judged = is_loopback(self.address) and system_tells()
+                if len(self._senders) >= CONNECTIONS_MAX or (
+                    judged and senders_from(source[1]) != {os.geteuid()}
+                ):
+                    return
+                sender = _Sender(lambda answer: self._socket.sendto(answer, source))
+                self._senders[source] = sender, asyncio.create_task(self._carry(source, sender))
+            self._senders[source][0].waiting.put_nowait(data)
+
+    async def _carry(self, source: tuple[str, int], sender: _Sender) -> None:
+        try:
+            await pump(sender, await self._forwards.reach(self.host_name, ITS_MEMBER, self.to))
+        except OSError as error:
+            log.debug("datagrams to %s have ended: %r", self.host_name, error)
+        finally:
+            del self._senders[source]
+
+    async def close(self) -> None:
+        await super().close()
+        asyncio.get_running_loop().remove_reader(self._socket)
+        carrying = [carried for _, carried in self._senders.values()]
+        for carried in carrying:
+            carried.cancel()
+        await asyncio.gather(*carrying, return_exceptions=True)
+        self._socket.close()
+
+
+def port_called(located: Located, words: str) -> Port:
+    """The way in that `[CONTAINER:]PORT[/udp]`, or a container's name alone, means. Raises `CollaError("port_unknown")`."""
+
+    def names(port: Port) -> list[str]:
+        ends = ("/udp", "") if port.protocol == "udp" else ("", "/tcp")
+        numbers = [f"{number}{end}" for number in (port.published, port.number) if number for end in ends]
+        return [*(f"{port.program}:{number}" for number in numbers), *numbers, port.program]
+
+    found = [port for port in located.ports if words in names(port)]
+    found = [port for port in found if port.protocol != "udp"] or found
+    if len({(port.program, port.number) for port in found}) == 1:
+        return found[0]
+    there = ", ".join(names(port)[0] for port in found or located.ports)
+    hint = (
+        f"Say one of these: {there}."
+        if there
+        else "Name it under `ports` in its Compose file, and deploy again."
+    )
+    raise CollaError(
+        "port_unknown", f"{located.name} has {'more than one' if found else 'no'} port {words}.", hint
+    )
 
 
 def _headers_for_here(head: str) -> dict[str, str]:
@@ -163,11 +269,13 @@ class Forwards:
         """The forwards that are open, oldest first."""
         return tuple(self._open)
 
-    async def open(self, host_name: str, port: int | None = None, address: str = LOOPBACK) -> Forward:
+    async def open(
+        self, host_name: str, port: int | None = None, address: str = LOOPBACK, to: str = ""
+    ) -> Forward:
         """Listen for connections to a service.
 
-        `port` None takes the service's usual port, or another when that is taken; 0 takes any.
-        Raises `CollaError` (`service_unknown`, `port_in_use`, `too_many_forwards`).
+        `port` None takes the service's usual port, or another when that is taken; 0 takes any. `to`: see `port_called`.
+        Raises `CollaError` (`service_unknown`, `port_unknown`, `port_in_use`, `too_many_forwards`).
         """
         if len(self._open) >= FORWARDS_MAX:
             raise CollaError(
@@ -181,11 +289,14 @@ class Forwards:
                 "See which there are: colla services",
             )
         what = f"the forward to {host_name}"
-        if port is None:
+        way, kind = port_called(located, to) if to else None, Forward
+        if way is not None and way.protocol == "udp":
+            listeners, kind = [bind_datagrams(address, port or 0, what)], DatagramForward
+        elif port is None:
             listeners = listen_preferring(address, preferred_port(located.service), what)
         else:
             listeners = listen_as_localhost(address, port, what)
-        forward = Forward(self, host_name, address, listeners[0].getsockname()[1])
+        forward = kind(self, host_name, address, listeners[0].getsockname()[1], way)
         for listener in listeners:
             await forward.listen(listener)
         self._open.append(forward)
@@ -200,7 +311,7 @@ class Forwards:
         """Close all forwards."""
         await asyncio.gather(*(forward.close() for forward in list(self._open)))
 
-    async def reach(self, host_name: str, asks: Asks) -> ByteStream:
+    async def reach(self, host_name: str, asks: Asks, to: Port | None = None) -> ByteStream:
         """A stream to a live replica, the nearest first, within `OPEN_S`. Raises `TunnelError`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + OPEN_S
@@ -209,7 +320,7 @@ class Forwards:
         while loop.time() < deadline:
             if located is not None and located.locations:
                 try:
-                    return await self._reach_any(located, asks, deadline)
+                    return await self._reach_any(located, asks, deadline, to)
                 except TunnelError as error:
                     if error.code == "refused":
                         raise TunnelError(
@@ -221,9 +332,12 @@ class Forwards:
             await asyncio.sleep(max(0.0, min(before + AGAIN_AFTER_S, deadline) - loop.time()))
         raise last
 
-    async def _reach_any(self, located: Located, asks: Asks, deadline: float) -> ByteStream:
+    async def _reach_any(self, located: Located, asks: Asks, deadline: float, to: Port | None) -> ByteStream:
         """Try the replicas in order, the next one as soon as one fails or takes long; the first stream wins."""
         loop = asyncio.get_running_loop()
+        if to is not None and to not in located.ports:
+            raise TunnelError("endpoint_refused", "its new version lacks that port")
+        port = None if to is None else located.ports.index(to)
         waiting = self._health.ordered_for(located, asks, loop.time())
         next_after_s = LEAVE_AFTER_S if located.remembers else NEXT_AFTER_S
         trying: dict[asyncio.Task[ByteStream], ReplicaLocation] = {}
@@ -234,7 +348,7 @@ class Forwards:
                     location = waiting.pop(0)
                     if located.remembers:
                         self._health.stays(located.service, asks, location.replica)
-                    opening = self._tunnels.open(location.node, located.service, location.replica, asks)
+                    opening = self._tunnels.open(location.node, located.service, location.replica, asks, port)
                     trying[asyncio.ensure_future(opening)] = location
                 left_s = deadline - loop.time()
                 timeout_s = min(next_after_s, left_s) if waiting else left_s

@@ -18,6 +18,7 @@ from msgspec import Meta
 
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
+from colla.model.service import Port
 
 TunnelErrorCode = Literal[
     "no_such_replica",  # the node answered: it runs no such replica (any more)
@@ -127,6 +128,8 @@ class Located(msgspec.Struct, frozen=True):
     """Whether it keeps data: then nothing that writes is ever repeated."""
     home: str | None = None
     """The address at which its program believes itself."""
+    ports: tuple[Port, ...] = ()
+    """The ways into its containers."""
 
 
 class ListedService(msgspec.Struct, frozen=True):
@@ -170,8 +173,10 @@ class Resolver(Protocol):
 class Tunnels(Protocol):
     """Opens streams to replicas, through the encrypted link or, on this very node, directly."""
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
-        """A stream to the replica's endpoint, connected. Raises `TunnelError`.
+    async def open(
+        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+    ) -> ByteStream:
+        """A stream to the replica's endpoint, or to the one of `Located.ports` at the place `port`, connected. Raises `TunnelError`.
 
         May be cancelled at any time, and then leaves nothing open.
         """
@@ -247,6 +252,17 @@ def listen_as_localhost(address: str, port: int, what: str, option: str = "--por
             tries_left -= 1
             if not tries_left:
                 raise
+
+
+def bind_datagrams(address: str, port: int, what: str) -> socket.socket:
+    """A socket for UDP there. Raises `CollaError` as `listen` does."""
+    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        made.bind((address, port))
+    except OSError as error:
+        made.close()
+        raise _explained(error, address, port, what, "the last argument") from None
+    return made
 
 
 def listen_preferring(address: str, port: int, what: str) -> list[socket.socket]:

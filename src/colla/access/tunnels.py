@@ -208,6 +208,8 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     service: ServiceId
     replica: ReplicaId
     asks: Asks = NOBODY
+    port: int | None = None
+    """A place among the `ports` of its specification; None leads to its endpoint."""
 
 
 _decode = msgspec.msgpack.Decoder(TunnelHeader).decode

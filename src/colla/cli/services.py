@@ -463,6 +463,9 @@ async def logs(
     name: ServiceArgument,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=1000, help="The newest so many.")] = 200,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on showing what is written.")] = False,
+    container: Annotated[
+        str, typer.Option("--container", "-c", help="Of those lines, only this container's.")
+    ] = "",
 ) -> None:
     """Show what the service's copies wrote, wherever they run, in the order of time.
 
@@ -471,6 +474,8 @@ async def logs(
     seen = False
     async with here.client() as client:
         async for line in client.logs(name, lines, follow=follow):
+            if container and line.stream != "note" and not line.text.startswith(f"{container} | "):
+                continue
             if here.out.json:
                 here.out.answer(line)
             elif line.stream == "note":

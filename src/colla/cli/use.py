@@ -189,10 +189,11 @@ async def forward(
     here: Here,
     name: ServiceArgument,
     port: Annotated[int, typer.Argument(min=0, max=65535, help="The local port; 0 takes a free one.")] = 0,
+    to: Annotated[str, typer.Option("--to", help="A port of its containers: 2222, db:5432, 19132/udp.")] = "",
 ) -> None:
     """Open a local port that leads to a live copy, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `raw = true`."""
     async with here.client() as client:
-        answer = await client.forward(name, port)
+        answer = await client.forward(name, port, to)
         try:
             if here.out.json:
                 here.out.answer(answer)
@@ -203,7 +204,7 @@ async def forward(
             async for _ in client.notices():
                 pass
         except asyncio.CancelledError:
-            await client.close_forward(answer.port)
+            await client.close_forward(f"{answer.port}udp" if answer.udp else answer.port)
             raise
     raise node_stopped("The node stopped, and the forward with it.")
 
@@ -218,6 +219,7 @@ async def execute(
     timeout: Annotated[
         float, typer.Option("--timeout", min=0.1, max=3600, help="Seconds it may take.")
     ] = 60.0,
+    container: Annotated[str, typer.Option("--container", "-c", help="In this one of its containers.")] = "",
 ) -> None:
     """Run a command beside a copy of the service, as isolated as that, where the computer's owner allows it.
 
@@ -225,7 +227,7 @@ async def execute(
     """
     code: int | None = None
     async with here.client() as client:
-        async for output in client.exec(name, tuple(words), node=on, timeout_s=timeout):
+        async for output in client.exec(name, tuple(words), node=on, timeout_s=timeout, container=container):
             if here.out.json:
                 here.out.answer(output)
             else:

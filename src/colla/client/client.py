@@ -251,10 +251,16 @@ class Client:
         return self._lines("GET", f"services/{_quoted(name)}/logs", types.LogLineReport, query=query)
 
     def exec(
-        self, name: str, command: tuple[str, ...], *, node: str = "", timeout_s: float = 60.0
+        self,
+        name: str,
+        command: tuple[str, ...],
+        *,
+        node: str = "",
+        timeout_s: float = 60.0,
+        container: str = "",
     ) -> AsyncIterator[types.ExecOutputReport]:
         """What a command writes that runs beside a replica, on the computer called `node` or any; leaving ends it."""
-        body = types.ExecCommand(command, node, timeout_s)
+        body = types.ExecCommand(command, node, timeout_s, container)
         return self._lines("POST", f"services/{_quoted(name)}/exec", types.ExecOutputReport, body)
 
     async def stats(self, name: str) -> tuple[types.ReplicaStatsReport, ...]:
@@ -297,12 +303,12 @@ class Client:
         """A text as a QR code. Raises `CollaError("too_long")`."""
         return await self._call("POST", "page/code", types.CodeReport, types.CodeRequest(text))
 
-    async def forward(self, name: str, port: int = 0) -> types.ForwardAnswer:
-        """Open a local TCP port to live replicas of the service."""
-        return await self._call("POST", "forwards", types.ForwardAnswer, types.ForwardRequest(name, port))
+    async def forward(self, name: str, port: int = 0, to: str = "") -> types.ForwardAnswer:
+        """Open a local port to live replicas of the service, or `to` one of its containers' ports: `[CONTAINER:]PORT[/udp]`."""
+        return await self._call("POST", "forwards", types.ForwardAnswer, types.ForwardRequest(name, port, to))
 
-    async def close_forward(self, port: int) -> None:
-        """Close a local port that `forward` opened."""
+    async def close_forward(self, port: int | str) -> None:
+        """Close a local port that `forward` opened; one for UDP as `8000udp`."""
         await self._call("DELETE", f"forwards/{port}", types.Done)
 
     async def secrets(self, service: str) -> tuple[types.SecretReport, ...]:

@@ -242,6 +242,8 @@ class ExecCommand(msgspec.Struct, frozen=True):
     command: tuple[str, ...]
     node: str = ""
     timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 60.0
+    container: str = ""
+    """In which of several; else in the one to which its name leads."""
 
 
 class ExecOutputReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -338,6 +340,8 @@ class ForwardRequest(msgspec.Struct, frozen=True):
 
     service: str
     port: int = 0
+    to: str = ""
+    """One of the ports of its containers, as `[CONTAINER:]PORT[/udp]`; else where its name leads."""
 
 
 class ForwardAnswer(msgspec.Struct, frozen=True):
@@ -345,6 +349,7 @@ class ForwardAnswer(msgspec.Struct, frozen=True):
 
     service: str
     port: int
+    udp: bool = False
 
 
 class EntranceReport(msgspec.Struct, frozen=True):

@@ -91,6 +91,8 @@ SECRETS_KEPT: Final = (
     " and in its database perhaps for longer"
 )
 """Its API has no other way to give a program of any image variables."""
+FOLLOWER_S: Final = 20.0
+"""A start is answered when its follower listens, or after so long."""
 CLEARING_S: Final = 30.0
 """What a runner gets to end in, once its containers are killed."""
 RUNNER_LIMITS: Final = Limits(0, 1 << 30, 0)
@@ -334,7 +336,12 @@ class ContainerDriver:
             inner = runner_spec(
                 spec, "colla.environments.household.runner", {CONFIG_VARIABLE: str(path)}, limits
             )
-            return self._replica(await self._processes.launch(inner, place), spec, place)
+            runner = await self._processes.launch(inner, place)
+            with suppress(TimeoutError):  # Then the node asks again, or hears how the runner ended.
+                async with asyncio.timeout(FOLLOWER_S):
+                    while spec.kept and not place.follower.exists():  # noqa: ASYNC110 - another process makes it
+                        await asyncio.sleep(RETRY_S)
+            return self._replica(runner, spec, place)
         except BaseException:
             remove_tree(path.parent)
             raise

@@ -78,8 +78,8 @@ USES_VARIABLE: Final = "COLLA_USES_"
 """Beginning of the variables that tell where the services are that a service uses; its name in capitals follows."""
 DATA_VARIABLE: Final = "COLLA_DATA"
 PORTS_SUFFIX: Final = ".in"
-"""Behind the path of a replica's endpoint: the socket that leads to the specification's `ports`. A connection begins with one byte, the
-port's place among them; a datagram stands behind two bytes of length, the higher one first."""
+"""Behind the path of a replica's endpoint: the socket that leads to the specification's `ports`. A connection begins with one of
+them, as a line of JSON; a datagram stands behind two bytes of length, the higher one first."""
 
 Phase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
 Isolation = Literal["nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "none"]

@@ -52,6 +52,7 @@ class Question(msgspec.Struct, frozen=True, omit_defaults=True):
     follow: bool = False
     command: tuple[str, ...] = ()
     timeout_s: float = 0.0
+    container: str = ""
 
 
 class Line(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -119,13 +120,13 @@ class ReplicaQuestions:
         return tuple(report for reports in found for report in reports)
 
     async def run(
-        self, service: ServiceId, command: tuple[str, ...], timeout_s: float, where: str
+        self, service: ServiceId, command: tuple[str, ...], timeout_s: float, where: str, container: str = ""
     ) -> AsyncIterator[ExecOutputReport]:
         """What the command writes, then its code or the problem, on the computer called `where` (empty: any with a replica).
 
         Raises `CollaError`: `not_running`, and `bad_command` when the question is too long.
         """
-        question = Question(service, "exec", command=command, timeout_s=timeout_s)
+        question = Question(service, "exec", command=command, timeout_s=timeout_s, container=container)
         if not command or len(msgspec.json.encode(question)) >= QUESTION_BYTES_MAX:
             raise CollaError("bad_command", "The command is missing or too long.", "Put it into a file.")
         node = self._choose(service, where)
@@ -290,7 +291,9 @@ class ReplicaQuestions:
             match question.what:
                 case "exec":
                     await self._ask(TraceCommand(asker, question.service, question.command))
-                    request = ExecRequest(command=question.command, timeout_s=question.timeout_s)
+                    request = ExecRequest(
+                        command=question.command, timeout_s=question.timeout_s, program=question.container
+                    )
                     async for output in client.exec(replica, request):
                         yield Line(output=ExecOutputReport(name, output.text, output.code))
                 case "stats":

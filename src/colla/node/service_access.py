@@ -16,6 +16,8 @@ from random import SystemRandom
 from typing import assert_never
 from urllib.parse import quote
 
+import msgspec
+
 from colla.access.doorkeeper import listener_of
 from colla.access.gateway import ENTER_PATH, Door, Gateway, Page
 from colla.access.holding import Held
@@ -36,14 +38,23 @@ from colla.access.interface import (
     Tunnels,
 )
 from colla.access.reception import Reception, TurnedAway
-from colla.access.tunnels import EndpointOf, TunnelHeader, connect_replica, open_tunnel, serve_tunnel
+from colla.access.tunnels import (
+    EndpointOf,
+    SocketStream,
+    TunnelHeader,
+    UnixEndpoint,
+    connect_replica,
+    open_tunnel,
+    serve_tunnel,
+)
 from colla.core.contract.effects import Notice
 from colla.core.node import Core
 from colla.core.services.locating import LocateService
+from colla.environments.protocol import PORTS_SUFFIX
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
-from colla.model.service import Service, is_disputed
+from colla.model.service import Port, Service, is_disputed
 from colla.node.data import Data
 from colla.node.house_door import HouseDoor, NodePasses
 from colla.node.links import LinkError, Links
@@ -152,6 +163,7 @@ class NodeResolver:
             active=service.active,
             wanted=service.replicas,
             public=service.specification.public,
+            ports=service.specification.ports,
             raw=service.specification.raw,
             remembers=service.specification.environment != "static",
             origins=service.specification.origins,
@@ -179,8 +191,10 @@ class NodeTunnels:
         self._endpoint_of = endpoint_of
         self._data = data
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
-        header = TunnelHeader(service, replica, asks)
+    async def open(
+        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+    ) -> ByteStream:
+        header = TunnelHeader(service, replica, asks, port)
         if node == self._core().identity.node:
             return await self._receive(node, header)
         try:
@@ -198,26 +212,27 @@ class NodeTunnels:
         service = self._core().catalogue.service(header.service)
         if service is None:
             raise TunnelError("no_such_replica")
-        raw = service.specification.raw
+        port = _port_for(service, header)
+        raw = service.specification.raw if port is None else port.protocol != "http"
         # A gateway that is refused tries another replica; a program that speaks HTTP is rather told why, at its first request.
         if raw or not isinstance(header.asks, ForService):
             try:
                 who_asks(self._core(), peer, header)
             except TurnedAway as refusal:
                 raise TunnelError("refused", str(refusal)) from None
-        connect = functools.partial(self._connect, header)
+        connect = functools.partial(self._connect, header, port)
         if raw:
             return await connect()
         return Reception(
             await connect(), lambda head: head + who_asks(self._core(), peer, header).encode(), connect
         )
 
-    async def _connect(self, header: TunnelHeader) -> ByteStream:
+    async def _connect(self, header: TunnelHeader, port: Port | None) -> ByteStream:
         """Every connection to a program is made here, from near and far."""
         if why := self._data.closed(header.service, header.replica):
             raise TunnelError("refused", why)
         return held(
-            self._data, header.service, header.replica, await connect_replica(self._endpoint_of, header)
+            self._data, header.service, header.replica, await _connect_port(self._endpoint_of, header, port)
         )
 
 
@@ -226,6 +241,29 @@ def held(data: Data, service: ServiceId, replica: ReplicaId, program: ByteStream
     if not data.keeps(service):
         return program
     return Held(program, lambda: data.confirmed(service, replica), lambda: data.closed(service, replica))
+
+
+def _port_for(service: Service, header: TunnelHeader) -> Port | None:
+    """Raises `TunnelError`. What is not HTTP, as the port of a database, is for members even where the service is public."""
+    ports = service.specification.ports
+    if header.port is None:
+        return None
+    if not 0 <= header.port < len(ports):
+        raise TunnelError("endpoint_refused", "it has no such port")
+    if ports[header.port].protocol != "http" and not isinstance(header.asks, ForItsMember):
+        raise TunnelError("refused", "that port is for members")
+    return ports[header.port]
+
+
+async def _connect_port(endpoint_of: EndpointOf, header: TunnelHeader, port: Port | None) -> SocketStream:
+    if port is None:
+        return await connect_replica(endpoint_of, header)
+    endpoint = endpoint_of(header.service, header.replica)
+    if not isinstance(endpoint, UnixEndpoint):
+        raise TunnelError("endpoint_refused", "its environment has no further ports")
+    stream = await connect_replica(lambda *_: UnixEndpoint(endpoint.path + PORTS_SUFFIX), header)
+    stream.writer.write(msgspec.json.encode(port) + b"\n")
+    return stream
 
 
 def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:

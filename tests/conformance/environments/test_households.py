@@ -98,7 +98,7 @@ async def home(bench: Bench) -> tuple[Any, Place]:
         Program("db", aliases=("database",), health=check, mounts=(SHARED,), stop_signal="SIGUSR1"),
         Program("proxy", networks=("front",), tty=True),
     )
-    ports = (Port("web"), Port("db", 80, "tcp"))
+    ports = (Port("web"), Port("db", 80, "tcp"), Port("web", 80, "tcp"))
     files = {"files/app.conf": f"password={password}".encode()}
     return await bench.ready(
         bench.household(image() | files, *programs, ports=ports, secrets={"PASSWORD": "hush-hush"})
@@ -108,7 +108,9 @@ async def home(bench: Bench) -> tuple[Any, Place]:
 async def test_they_find_each_other_by_name_within_their_networks(home: tuple[Any, Place]) -> None:
     replica, place = home
     assert await page(place.endpoint) == "web"
-    assert await page(place.ports, b"\1") == "db"
+    asking = b'{"program":"%s","number":80,"protocol":"tcp"}\n'
+    reached = [await page(place.ports, asking % name) for name in (b"db", b"proxy", b"web")]
+    assert reached == ["db", "", ""], "neither what is no way in, nor past who says who asks"
     said = await run_in(replica, "web", "wget -qO- http://db http://proxy; nslookup -type=a DB | grep 172.29")
     assert said.split()[:2] == ["db", "proxy"]
     trying = f"for to in web db {said.split()[-1]}; do wget -qO- http://$to 2>/dev/null || echo no; done"

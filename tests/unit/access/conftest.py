@@ -248,7 +248,9 @@ class Group:
 
     # Tunnels
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
+    async def open(
+        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+    ) -> ByteStream:
         one = next(each for each in self.replicas if each.location.replica == replica)
         one.opened += 1
         if one.fault == "hang_open":

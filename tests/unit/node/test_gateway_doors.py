@@ -48,7 +48,9 @@ class Nobody:
     def services(self) -> Sequence[ListedService]:
         return [ListedService("diary", "diary", 0, 1, True, False)]
 
-    async def open(self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks) -> ByteStream:
+    async def open(
+        self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
+    ) -> ByteStream:
         raise TunnelError("unreachable")
 
 

@@ -551,9 +551,14 @@ class Household:
             await self._lead(self._door, (reader, writer))
 
     async def _at_port(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        (number,) = await reader.readexactly(1)
-        if number < len(self.ports):
-            await self._lead(self.ports[number], (reader, writer))
+        port = msgspec.json.decode(await reader.readuntil(), type=Port)
+        if port not in self.ports:  # It is another version's.
+            return
+        find = self.containers[port.program].find
+        # Who could send any bytes to where HTTP is spoken could claim to be anybody.
+        told = (find(one) for one in self.ports if (one.program, one.protocol) == (port.program, "http"))
+        if port.protocol != "tcp" or find(port) not in told:
+            await self._lead(port, (reader, writer))
 
     async def _lead(self, port: Port, near: network.Streams) -> None:
         container = self.containers[port.program]

@@ -223,7 +223,9 @@ async def _exec(call: Call[types.ExecCommand]) -> AsyncIterator[types.ExecOutput
     """Run a command beside a replica of the service; its output as it comes."""
     service, body = call.service(), call.body
     await _locate(call, service)
-    async for output in call.node.questions.run(service.id, body.command, body.timeout_s, body.node):
+    async for output in call.node.questions.run(
+        service.id, body.command, body.timeout_s, body.node, body.container
+    ):
         yield output
 
 
@@ -324,19 +326,19 @@ async def _entrance(call: Call[None]) -> types.EntranceReport:
     return types.EntranceReport(name, call.node.gateway.entrance(name), not system_tells())
 
 
-@routes.post("forwards", "service_unknown", "port_in_use", "too_many_forwards")
+@routes.post("forwards", "service_unknown", "port_unknown", "port_in_use", "too_many_forwards")
 async def _forward(call: Call[types.ForwardRequest]) -> types.ForwardAnswer:
     """Open a local TCP port to live replicas of the service."""
-    forward = await call.node.forwards.open(call.body.service, call.body.port or None)
-    return types.ForwardAnswer(call.body.service, forward.port)
+    forward = await call.node.forwards.open(call.body.service, call.body.port or None, to=call.body.to)
+    return types.ForwardAnswer(call.body.service, forward.port, forward.udp)
 
 
 @routes.delete("forwards/{port}", "not_found")
 async def _close_forward(call: Call[None]) -> types.Done:
-    """Close a local port that was opened before."""
+    """Close a local port that was opened before: `8000`, or `8000udp`."""
     text = call.path["port"]
     for forward in call.node.forwards.all:
-        if str(forward.port) == text:
+        if str(forward.port) + ("udp" if forward.udp else "") == text:
             await forward.close()
             return types.Done()
     raise CollaError("not_found", f"No forward is open at port {text}.")

@@ -1,0 +1,49 @@
+"""Images by their name and from a Dockerfile, through this computer's Podman and a registry on the loopback."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import oci
+import pytest
+from registry import registry
+
+from colla.client.engine import build_image, full_name, pull_image, with_full_names
+from colla.environments.container_image import read_image
+from colla.model.errors import CollaError
+
+
+def test_short_names_mean_what_they_mean_to_docker() -> None:
+    assert full_name("postgres:16") == "docker.io/library/postgres:16"
+    assert full_name("gitea/gitea:1.22") == "docker.io/gitea/gitea:1.22"
+    for whole in ("ghcr.io/a/b", "localhost/mine", "nas:5000/mine"):
+        assert full_name(whole) == whole
+    recipe = "ARG V=1\nFROM --platform=$P {0}node:{1} as Build\nFROM scratch\nCOPY --from=build a b\nCOPY --from={0}uv a b\nfrom os import path\n"
+    assert with_full_names(recipe.format("", "${V}"), {"V": "22"}) == recipe.format(
+        "docker.io/library/", "22"
+    )
+
+
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+    with registry(tmp_path) as redirected:
+        for name, text in (oci.podman_settings(tmp_path / "podman") | redirected).items():
+            monkeypatch.setenv(name, text)
+        pull_image("busybox", tmp_path / "pulled", said.append)
+        assert said[0] == "Fetching docker.io/library/busybox" and any(
+            "Copying blob" in line for line in said
+        )
+        with pytest.raises(CollaError, match="postgress:16 cannot be fetched") as failed:
+            pull_image("postgress:16", tmp_path / "none", said.append)
+        assert failed.value.hint == "Check its name and its tag."
+        recipe = "FROM busybox:1 AS good\nARG PORT\nEXPOSE $PORT\nHEALTHCHECK CMD true\nFROM good\nCOPY missing /\n"
+        context = oci.write_folder(tmp_path / "app", {"Dockerfile": recipe.encode()})
+        build_image(context, tmp_path / "built", said.append, args={"PORT": "81"}, target="good")
+        built = read_image(tmp_path / "built")
+        assert (built.ports, built.health.command) == ((81,), ("/bin/sh", "-c", "true"))
+        with pytest.raises(CollaError, match=r"(?s)does not build.*missing"):
+            build_image(context, tmp_path / "broken", said.append, args={"PORT": "81"})
+    said.clear()
+    pull_image("busybox:1", tmp_path / "again", said.append)
+    assert not said and read_image(tmp_path / "again").id == read_image(tmp_path / "pulled").id
