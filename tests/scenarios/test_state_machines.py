@@ -20,7 +20,7 @@ from colla.core.node import Core
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.requests import SetSecrets
 from colla.model.ids import ObjectId, digest
-from colla.model.service import Hidden
+from colla.model.service import Hidden, Keeps
 from colla.sim.computer import Computer, Observer
 from colla.sim.group import SimGroup
 from colla.sim.network import Line
@@ -190,7 +190,9 @@ def watcher() -> Watcher:
                 group.world.after(act.at_s, stage.perform, act)
             group.run(scenario.ends_s)
         stage.peace()
-        group.run(30.0)
+        group.run(25.0)
+        group.deploy("wiki", 1, keeps=Keeps())
+        group.run(5.0)
     return watcher
 
 

@@ -518,6 +518,8 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
         _show_why_plainly(here, report)
     else:
         _show_why(here, report)
+    for line in () if here.out.json else report.data:
+        here.out.say(f"{line[0].upper()}{line[1:]}.")
 
 
 def _show_why_plainly(here: Here, report: WhyReport) -> None:

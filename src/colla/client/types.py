@@ -213,6 +213,8 @@ class WhyReport(msgspec.Struct, frozen=True):
     running: int
     lines: tuple[WhyLineReport, ...]
     history: tuple[str, ...]
+    data: tuple[str, ...] = ()
+    """Of a service that keeps data: why nobody can write, and what its owner should know."""
 
 
 class ForecastReport(msgspec.Struct, frozen=True):

@@ -55,6 +55,7 @@ from colla.node.findings import DISK_FULL, Damages
 from colla.node.group_folder import Joining, add_founding
 from colla.node.house_door import NodePasses
 from colla.node.last_seconds import LastSeconds
+from colla.node.lid import watch_lid
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
 from colla.node.links.discovery import Discovery
@@ -292,6 +293,7 @@ class Node:
             spawn(self._meet_contacts())
             spawn(self._discover())
             spawn(self._watch_room())
+            spawn(watch_lid(lambda: bool(self.core.keeping.keepers), self._hand_over))
             spawn(self.damages.keep_verifying(self.replicas))
             spawn(self.bundle_door.run())
             await self.gateway.open_own(settings.gateway_port, fixed=settings.gateway_port_fixed)
@@ -310,8 +312,11 @@ class Node:
             last = LastSeconds()
             log.info("the node stops")
             if self.core.keeping.keepers and not self.keep_replicas:
-                handed = self.asking.ask(HandOverData())
-                await last.wait_for("data to be handed over", handed, self.core.config.keeping.hand_over_s)
+                await last.wait_for(
+                    "data to be handed over",
+                    self.asking.ask(HandOverData()),
+                    self.core.config.keeping.hand_over_s,
+                )
             await last.wait_for("requests that are under way", self._close_doors(), last_seconds.DOORS_BY_S)
             await last.wait_for(
                 "the goodbye, and the disk", self._goodbye(running), last_seconds.GOODBYE_BY_S
@@ -399,12 +404,18 @@ class Node:
             self.core.administering.leave(now(), anyway=anyway)
         if not at_once and self.core.setting.others():
             await LastSeconds().wait_for("what runs here to move to others", self._drain(), LEAVE_WAIT_S)
+        if self.core.keeping.keepers:
+            # Once it has left, nothing counts that it says.
+            await LastSeconds().wait_for("data to be handed over", self._hand_over(True), LEAVE_WAIT_S)
         if self.core.joined:
             # The owner leaves in any case; others then see a computer that is down, and may retire it.
             await LastSeconds().wait_for(
                 "the group to be told", self.asking.ask(Depart(anyway)), DEPART_WAIT_S
             )
         self.stop_wanted.set()
+
+    async def _hand_over(self, leaving: bool) -> None:
+        await self.asking.ask(HandOverData(leaving), self.core.config.keeping.hand_over_s)
 
     async def _drain(self) -> None:
         await self.asking.ask(Contribute(msgspec.structs.replace(self.core.contribution, draining=True)))

@@ -116,7 +116,7 @@ class NodeResolver:
 
     def _data_trouble(self, service: Service, *, ask: bool) -> str:
         """Why a service that keeps data does not answer, if its seats have told; with `ask` they are asked."""
-        if not (service.seats and service.active):
+        if service.specification.keeps is None or not service.active:
             return ""
         trouble = self._core().inquiry.trouble(service, now(), ask=ask)
         return f"{trouble[0].upper()}{trouble[1:]}." if trouble else ""

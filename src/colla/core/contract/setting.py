@@ -28,6 +28,8 @@ class Own:
         self, contribution: Contribution, environments: tuple[str, ...], disk_full: bool = False
     ) -> None:
         self.disk_full = disk_full
+        self.leaving = False
+        """It is about to stop or sleep, and hands over data before."""
         self.steady = True
         """Whether this computer is nearly always on (`presence/last_seen.py`)."""
         self.given = contribution
@@ -48,6 +50,10 @@ class Own:
     def announced(self) -> Contribution:
         """What the group may count on: with a full disk, no agent that has to write down ballots."""
         gives = self.contribution
+        if self.leaving:
+            # Its successors are placed by a master that stays.
+            agents = tuple(agent for agent in gives.agents if agent is not AgentKind.DISPATCHER)
+            gives = replace(gives, agents=agents, draining=True)
         if not self.disk_full:
             return gives
         writing = (AgentKind.DISPATCHER, AgentKind.EXECUTOR)

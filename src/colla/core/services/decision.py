@@ -137,7 +137,7 @@ def _decide_for_data(situation: Situation) -> Decision:
     staying = [item for item in alive if not item.leaving]
     heard = [item for item in alive if item.acknowledged and not item.doubtful]
     runs = any(item.launched and not item.outgoing for item in heard)
-    stops = [item.node for item in heard if (item.ill if item.launched else runs or item.leaving)]
+    stops = [item.node for item in heard if item.ill or (not item.launched and (runs or item.leaving))]
     # Where one is stopping, the data are warmest: it is worth waiting for that place.
     stopping = any(
         item.ordered and not (item.leaving or item.doubtful or item.ill) for item in situation.replicas

@@ -171,8 +171,6 @@ class ProgramPhase(enum.Enum):
 class PensHere(Protocol):
     """What the executor needs of `keeping`."""
 
-    leaving: bool
-
     def refuses(self, service: ServiceId, now: Instant) -> str: ...
     def seated(self) -> list[ServiceId]: ...
     def program_changed(self, service: ServiceId, now: Instant) -> None: ...
@@ -824,7 +822,7 @@ class Running:
         own.stage = Stage.STOPPING
         request = self._ask(own, self._stopped)
         grace_s = min(own.specification.stop_grace_s, self._config.stop_grace_max_s)
-        if self._pens().leaving:
+        if self._setting.own.leaving:
             grace_s = min(grace_s, self._setting.config.keeping.hand_over_s / 2)
         self._changed(own.service)
         self._setting.outbox.put(StopReplica(request, own.id, grace_s))

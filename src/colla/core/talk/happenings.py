@@ -38,6 +38,7 @@ from colla.core.members.requests import (
 from colla.core.records.book import RecordBook
 from colla.core.records.spreading import Writes
 from colla.core.records.topic import Quota, Retention
+from colla.core.services.keeping.requests import TakeOver
 from colla.core.services.requests import (
     AdoptService,
     CreateService,
@@ -647,6 +648,9 @@ def _change_of_service(setting: Setting, me: MemberId, request: Any) -> Happened
             return Happened(
                 "entrusted", f"{who} lets {whom} run {_service(setting, service)}", service, member=me
             )
+        case TakeOver(service=service, node=node):
+            text = f"{who} let {setting.name(node)} go on with the data of {_service(setting, service)}"
+            return Happened("data_taken_over", text, service, node, me)
         case AdoptService(service=service, owner=owner):
             text = f"{_service(setting, service)} belongs to {_member(setting, owner)} now"
             return Happened("adopted", text, service, member=owner)

@@ -12,6 +12,7 @@ import msgspec
 from colla.access.doorkeeper import system_tells
 from colla.client import types
 from colla.core.services.catalogue import may_change
+from colla.core.services.keeping.requests import DescribeData
 from colla.core.services.locating import ExplainService, LocateService
 from colla.core.services.messages import Explanation, Forecast
 from colla.core.services.requests import (
@@ -27,6 +28,7 @@ from colla.core.services.requests import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.keeping import DataStatus
 from colla.model.service import (
     NAMED_MAX,
     REPLICAS_MAX,
@@ -150,6 +152,7 @@ async def _why(call: Call[None]) -> types.WhyReport:
             "inactive", "The service is not active, so nothing runs.", "Activate it: `colla activate`."
         )
     core = call.core
+    status: DataStatus | None = await call.ask(DescribeData(service.id)) if service.seats else None
     try:
         found: Explanation = await call.ask(ExplainService(service.id))
     except CollaError as error:
@@ -171,6 +174,7 @@ async def _why(call: Call[None]) -> types.WhyReport:
         running=found.running,
         lines=lines,
         history=found.history,
+        data=tuple(filter(None, (status.trouble, *status.advice))) if status else (),
     )
 
 

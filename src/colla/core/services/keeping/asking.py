@@ -18,7 +18,7 @@ from colla.core.contract.effects import FetchState, HoldPen
 from colla.core.contract.setting import Setting
 from colla.core.contract.time import GRAIN_S, NEVER, Instant
 from colla.core.services.keeping import branches, rules
-from colla.core.services.keeping.inquiry import entitled, lacking_text
+from colla.core.services.keeping.inquiry import entitled, is_going, lacking_text
 from colla.core.services.keeping.messages import (
     COPIES_MAX,
     Charter,
@@ -135,6 +135,14 @@ class Asking:
             for node, (one, at_s) in self._answers.items()
             if at_s >= since_s and present(node)
         }
+        promised = self._seat.cell.promised
+        holder = found.get(promised.node)
+        if (
+            self._seat.is_laid
+            and holder is not None
+            and (holder.promised, holder.bound_to) == (promised, promised.node)
+        ):
+            del found[promised.node]  # It said that before it laid the pen down, and may say no more.
         return found | {self._setting.me: self._seat.standing(self._awake_s, now)}
 
     def _judge(self, service: Service, runs: bool, now: Instant) -> None:
@@ -200,6 +208,9 @@ class Asking:
     ) -> bool:
         setting, config, waited_s = self._setting, self._config, now.boot_s - self._since_s
         here = entitled(setting, self._seat.service)
+        if charter is not None:
+            # Who has handed over and may be asleep by now is not waited for; a holder's lease is, by the seats.
+            here = [node for node in here if node in charter.voting or not is_going(setting, node)]
         # Whoever else answers may know that this computer's disk, or another's, is an old one.
         if waited_s + GRAIN_S < config.ask_s and any(
             node in here and node not in self._answers for node in self._asked

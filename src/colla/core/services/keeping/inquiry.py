@@ -33,6 +33,12 @@ def entitled(setting: Setting, service: ServiceId) -> list[NodeId]:
     return [node for node in setting.presence.present() if rules.counts(setting, service, node)]
 
 
+def is_going(setting: Setting, node: NodeId) -> bool:
+    """Whether it has said that it drains or leaves. It may be asleep by now: unless it is needed, nobody waits for it."""
+    entry = setting.presence.entry(node)
+    return entry is not None and entry.announcement.contribution.draining
+
+
 def _names(setting: Setting, nodes: Iterable[NodeId]) -> str:
     names = sorted(map(setting.name, nodes))
     return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
@@ -171,7 +177,13 @@ class Inquiry:
         if one is None or one.service != answer.service or peer not in one.asked:
             return []
         one.answers[peer] = answer
-        return self._end(answer.nonce, now) if len(one.answers) == len(one.asked) else []
+        silent = (node for node in one.asked if node not in one.answers)
+        hurries = one.request is None and answer.standing.charter is not None
+        return (
+            self._end(answer.nonce, now)
+            if all(hurries and is_going(self._setting, node) for node in silent)
+            else []
+        )
 
     @hears(InquiryDue)
     def due(self, timer: InquiryDue, late_s: float, now: Instant) -> list[Conclusion]:
@@ -220,7 +232,11 @@ class Inquiry:
         disks = [node for node in charter.keeping if node in having]
         if len(disks) == 1:
             found.append(f"what is written now is on one disk only, that of {self._setting.name(disks[0])}")
-        if not charter.consistent and len(voting) >= seating.CONSISTENT_FROM:
+        if charter.seating.writes != service.writes:
+            found.append(
+                f"writes become {service.writes} when most of the computers that keep its data are here"
+            )
+        elif not charter.consistent and len(voting) >= seating.CONSISTENT_FROM:
             found.append(
                 f'{len(voting)} computers vote now: with writes = "consistent" under [keeps] '
                 "nothing that was confirmed is lost when one dies"

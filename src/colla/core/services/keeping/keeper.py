@@ -22,6 +22,7 @@ from colla.core.contract.codec import Timer
 from colla.core.contract.effects import Answer, DropCell, DropSeat, Refusal, SetDoor
 from colla.core.contract.events import (
     CatalogueChanged,
+    Conclusion,
     ContributionChanged,
     MembershipChanged,
     PresenceChanged,
@@ -39,6 +40,7 @@ from colla.core.contract.views import PresenceChange
 from colla.core.services.keeping import rules, seating
 from colla.core.services.keeping.asking import ASKS, Asking
 from colla.core.services.keeping.messages import (
+    Charter,
     DataAnswer,
     DataQuery,
     Mark,
@@ -225,7 +227,7 @@ class Keeper:
         config, program = self._config, self._programs.program(self.service)
         if now.boot_s - self._heir_s > config.lease_s or not self._would_give_way(now):
             writing.heir = None
-        if program is not ProgramPhase.NONE or not (writing.heir or self._room.leaving):
+        if program is not ProgramPhase.NONE or not (writing.heir or self._setting.own.leaving):
             self._idle_s = self._tidy_s = inf
             if writing.heir is not None and writing.is_warm(writing.heir, now):
                 self._programs.end_program(
@@ -233,7 +235,7 @@ class Keeper:
                 )
             return
         self._idle_s = min(self._idle_s, now.boot_s)
-        handed = writing.settled or (writing.is_agreed and not self._room.leaving)
+        handed = writing.settled or (writing.is_agreed and not self._setting.own.leaving)
         if (handed and writing.confirmed == writing.number) or now.boot_s - self._idle_s >= config.lease_s:
             self._tidy_s = min(self._tidy_s, now.boot_s)
         if now.boot_s + GRAIN_S >= self._tidy_s + config.linger_s:
@@ -285,7 +287,7 @@ class Keeper:
                 self._lay(ASKS, now, lost=False)
             else:
                 self.lose(f"a person let {self._setting.name(service.origin.first)} take over", now)
-        if self._room.leaving or seat.trouble(now):
+        if self._setting.own.leaving or seat.trouble(now):
             self._programs.end_program(self.service, seat.trouble(now) or LEAVES, now)
         if self.writing is not None:
             self._write(service, self.writing, now)
@@ -296,7 +298,7 @@ class Keeper:
             self._setting, self.service, promised.node
         ):
             lacks_keys = seat.follows and self._programs.lacks_keys(self.service)
-            seat.follow(partial(self._room.unwilling, service), self._room.leaving, lacks_keys, now)
+            seat.follow(partial(self._room.unwilling, service), self._setting.own.leaving, lacks_keys, now)
             if seat.follows and now.boot_s >= self._prepare_s:
                 self._prepare_s = now.boot_s + self._config.look_s
                 self._programs.prepare(service, promised.node, now)
@@ -306,7 +308,7 @@ class Keeper:
 
     def _wants_pen(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
         seat, me = self.seat, self._setting.me
-        if self._room.leaving or seat.trouble(now) or program is ProgramPhase.UNKNOWN:
+        if self._setting.own.leaving or seat.trouble(now) or program is ProgramPhase.UNKNOWN:
             return False
         if program in (ProgramPhase.WAITS, ProgramPhase.RUNS) or (self.asking and self.asking.grant):
             return True
@@ -333,6 +335,14 @@ class Keeper:
             self._write(service, self.writing, now)
             return
         self.alarm.set(asking.next_s, now)
+        grant = asking.grant
+        if (
+            grant
+            and not self.seat.busy
+            and self._makes_room(service, grant.charter, grant.standing.contents.size_bytes, now)
+        ):
+            self.asking, self._quiet_s = None, now.boot_s
+            return
         if asking.grant is not None and (
             program not in LAUNCHED or (runs and asking.continues(asking.grant))
         ):
@@ -353,11 +363,26 @@ class Keeper:
             self._set_door(replace(self.door, closed=asking.why))
         self._programs.await_pen(self.service, asking.why, now)
 
+    def _makes_room(self, service: Service, charter: Charter, size_bytes: int, now: Instant) -> bool:
+        """Whether the program has to go, since its data do not fit what the owner gives. Not while nobody else can take the vote."""
+        gives = self._setting.own.contribution
+        if (
+            self._setting.me in charter.seating.voters
+            or gives.draining
+            or gives.paused
+            or self._setting.own.leaving
+        ):
+            return False
+        if why := self._room.unwilling(service, size_bytes):
+            self.rests = (why, now.boot_s + self._config.trouble_s)
+            self._programs.end_program(self.service, why, now)
+        return bool(why)
+
     def _write(self, service: Service, writing: Writing, now: Instant) -> None:
         config, program = self._config, self._programs.program(self.service)
         unwilling = partial(self._room.unwilling, service, self.seat.contents.size_bytes)
         beat_s = writing.advance(
-            service, unwilling, self._room.leaving, program is not ProgramPhase.NONE, now
+            service, unwilling, self._setting.own.leaving, program is not ProgramPhase.NONE, now
         )
         self.alarm.set(beat_s, now)
         self._set_door(writing.door(service, now))
@@ -365,6 +390,15 @@ class Keeper:
         if now.boot_s - writing.leased_s > config.give_up_s:
             self.lose(closed, now)
             return
+        if (
+            writing.has_become_consistent
+            and now.boot_s >= self.held_until_s
+            and program is not ProgramPhase.ENDS
+        ):
+            self._lay(ASKS, now, lost=False)
+            return
+        if program is not ProgramPhase.NONE:
+            self._makes_room(service, writing.charter, self.seat.contents.size_bytes, now)
         if program is ProgramPhase.WAITS:
             if now.boot_s < self.held_until_s:
                 closed = "its data are being replaced"
@@ -411,6 +445,9 @@ class Keeper:
         ):
             return
         binned = bool(seat.cell.binned_ms)
+        listed = seat.cell.charter is not None and self._setting.me in seat.cell.charter.keeping
+        if listed and not binned and now.boot_s - seat.heard_s > self._config.lease_s:
+            return  # Nobody has come in its stead: it may be the last copy.
 
         def dropped(why: str, now: Instant) -> None:
             seat.failed(why, now)
@@ -442,7 +479,6 @@ class Keeping:
         self.programs = programs
         self.keepers: dict[ServiceId, Keeper] = {}
         self.awake_s = NEVER
-        self.leaving = False
         self._farewells: list[int] = []
 
     def start(self, now: Instant) -> None:
@@ -489,7 +525,7 @@ class Keeping:
     def unwilling(self, service: Service, size_bytes: int) -> str:
         """Why this computer would rather not keep so many bytes for the service; empty if it would."""
         setting, gives = self._setting, self._setting.own.contribution
-        if self.leaving:
+        if self._setting.own.leaving:
             return LEAVES
         me = seating.prospect(setting, service, setting.me)
         if me is None or not me.willing:
@@ -511,8 +547,8 @@ class Keeping:
     def refuses(self, service: ServiceId, now: Instant) -> str:
         """Why the program should not be placed here now; empty if it may."""
         keeper = self.keepers.get(service)
-        if self.leaving or keeper is None:
-            return LEAVES if self.leaving else ""
+        if self._setting.own.leaving or keeper is None:
+            return LEAVES if self._setting.own.leaving else ""
         why, until_s = keeper.rests
         return keeper.seat.trouble(now) or (why if now.boot_s < until_s else "")
 
@@ -522,7 +558,9 @@ class Keeping:
             self._keeper(service, now).alarm.set(now.boot_s, now)
 
     def advanced(self) -> None:
-        if self._farewells and not any(keeper.is_needed for keeper in self.keepers.values()):
+        if self._farewells and not (
+            self._setting.own.leaving and any(keeper.is_needed for keeper in self.keepers.values())
+        ):
             for request in self._farewells:
                 self._setting.outbox.put(Answer(request, None))
             self._farewells = []
@@ -624,11 +662,11 @@ class Keeping:
         keeper.advance(now)
 
     @hears(HandOverData)
-    def hand_over(self, request_id: int, request: HandOverData, now: Instant) -> None:
-        self.leaving = True
+    def hand_over(self, request_id: int, request: HandOverData, now: Instant) -> list[Conclusion]:
+        self._setting.own.leaving = request.leaving
         self._farewells.append(request_id)
-        self.look(now)
         self.advanced()
+        return [ContributionChanged()]
 
     # What changes around it.
 
@@ -655,11 +693,13 @@ class Keeping:
         self.look(now)
 
     @hears(Resumed)
-    def resumed(self, gap_s: float, now: Instant) -> None:
-        self.awake_s, self.leaving = now.boot_s, False
+    def resumed(self, gap_s: float, now: Instant) -> list[Conclusion]:
+        own, self.awake_s = self._setting.own, now.boot_s
+        left, own.leaving = own.leaving, False
         for keeper in self.keepers.values():
             keeper.asking = None
         self.look(now)
+        return [ContributionChanged()] if left else []
 
 
 def _is_sound(peer: NodeId, message: PenMessage, service: Service) -> bool:

@@ -34,5 +34,8 @@ class HoldProgram(Request, frozen=True):
 
 class HandOverData(Request, frozen=True):
     """This computer is about to go: stop the programs that keep data, and give pens and votes to others. Answer: None, when
-    that is done or nobody is here to take them. It takes none again until it has slept or started anew.
+    that is done or nobody is here to take them. It takes none again until it has slept or started anew, or says that it
+    is not `leaving` after all.
     """
+
+    leaving: bool = True

@@ -44,7 +44,7 @@ CELL_PREFIX = "pen/"
 
 class PenCell(msgspec.Struct, frozen=True, array_like=True):
     """What is on the disk of a seat beside its data. `lines`: of the state that it has, and of that which it is getting.
-    `dismissed_ms`, `binned_ms`: since when others keep the data in its stead, and since when nobody wants them (Unix time).
+    `dismissed_ms`, `binned_ms`: since when it is fed no more, being spare or without room, and since when nobody wants them (Unix time).
     """
 
     promised: PenBallot = NO_PEN
@@ -329,10 +329,14 @@ class Seat:
             self.follows, self.fenced = not why, bool(why)
             self.failed(why, now)
 
+        gives = self._setting.own.contribution
+        stays = listed and (gives.paused or gives.draining)
         if wanted:
             self.fenced = False
+            if self.cell.dismissed_ms:
+                self.store(replace(self.cell, dismissed_ms=0), now)
             self.do(partial(FollowPen, ballot=ballot), done)
-        elif not listed and not self.cell.dismissed_ms and self.contents.position != NOWHERE:
+        elif not stays and not self.cell.dismissed_ms and self.contents.position != NOWHERE:
             self.store(replace(self.cell, dismissed_ms=now.wall_ms), now)
 
     def give_way(self, truth: Line, now: Instant) -> bool:

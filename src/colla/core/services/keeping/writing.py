@@ -215,6 +215,11 @@ class Writing:
         charter = self.charter
         return charter.before is None and rules.are_enough(charter, self._accepted(charter.revision))
 
+    @property
+    def has_become_consistent(self) -> bool:
+        """Then a new ballot is due, so that what is written from now on outweighs whatever a stray seat may write alone."""
+        return not self._reign.consistent and self.charter.consistent and self.is_agreed
+
     def _kept(self) -> dict[NodeId, int]:
         return {node: peer.kept for node, peer in self._peers.items()} | {self._setting.me: self.number}
 
@@ -270,8 +275,12 @@ class Writing:
         ]
         awaited = sum(now.boot_s - self._peers[node].heard_s < config.replace_s for node in away)
         quick = self._seat.contents.size_bytes <= config.quick_copy_bytes
-        plan = seating.plan(charter, here, service.seats, service.writes, 0 if quick else awaited)
-        copies, self._invited = plan.copies, plan.invited
+        # Both sides of a cut may write while writes are available: only one of them may make them consistent.
+        most = 2 * sum(one.warm for one in here) > min(service.seats, len(charter.keeping))
+        writes = service.writes if most or charter.consistent else charter.seating.writes
+        plan = seating.plan(charter, here, service.seats, writes, 0 if quick else awaited)
+        copies = tuple(node for node in plan.copies if rules.counts(self._setting, service.id, node))
+        self._invited = plan.invited
         if self.heir is not None and self.heir not in (*copies, *plan.seating.voters):
             copies = (self.heir, *copies)[:COPIES_MAX]
         if plan.invited is not None:

@@ -1,0 +1,75 @@
+"""Before the computer sleeps, its pens and votes go to others.
+
+logind puts sleep off, for five seconds unless it is set otherwise, while somebody holds a lock of the kind "delay", and announces it by
+the signal `PrepareForSleep` (https://systemd.io/INHIBITOR_LOCKS). `systemd-inhibit` holds the lock and `gdbus` hears the signal.
+Where either is missing or refused, a lid that closes is a sudden death like any other.
+
+Invariant: both programs end when their input closes, so neither outlives the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+
+from colla.model.errors import CollaError
+
+log = logging.getLogger(__name__)
+
+BOOTED_BY_SYSTEMD = Path("/run/systemd/system")
+LOCK = ("systemd-inhibit", "--what=sleep", "--mode=delay", "--who=colla", "--why=Data are handed over", "cat")
+LISTEN = (
+    *("sh", "-c", '"$@" & exec >&-; read _; kill $!', "sh"),
+    *(
+        "gdbus",
+        "monitor",
+        "--system",
+        "--dest",
+        "org.freedesktop.login1",
+        "--object-path",
+        "/org/freedesktop/login1",
+    ),
+)
+SLEEPS, WOKE = b".PrepareForSleep (true", b".PrepareForSleep (false"
+LOOK_S = 10.0
+
+
+def _has_logind() -> bool:
+    return BOOTED_BY_SYSTEMD.is_dir() and all(map(shutil.which, ("systemd-inhibit", "gdbus")))
+
+
+async def watch_lid(has_seats: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]) -> None:
+    """From this computer's first seat on: `hand_over(True)` before each sleep, which waits for it, and `hand_over(False)` after."""
+    if not _has_logind():
+        return
+    while not has_seats():  # noqa: ASYNC110 (the agents, which are made anew now and then, wake nobody)
+        await asyncio.sleep(LOOK_S)
+    async with _running(LISTEN) as signals, contextlib.AsyncExitStack() as lock:
+        await lock.enter_async_context(_running(LOCK))
+        async for line in signals:
+            if SLEEPS not in line and WOKE not in line:
+                continue
+            try:
+                await hand_over(SLEEPS in line)
+            except CollaError as error:
+                log.warning("data were not handed over around a sleep: %s", error)
+            await lock.aclose()
+            if WOKE in line:
+                await lock.enter_async_context(_running(LOCK))
+    log.info("logind cannot be heard: data are not handed over before this computer sleeps")
+
+
+@contextlib.asynccontextmanager
+async def _running(command: Sequence[str]) -> AsyncIterator[asyncio.StreamReader]:
+    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
+    assert process.stdin is not None and process.stdout is not None
+    try:
+        yield process.stdout
+    finally:
+        process.stdin.close()
+        await process.wait()
