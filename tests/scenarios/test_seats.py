@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import pytest
+from changed_node import ChangedNode
 from msgspec.structs import replace
 
 from colla.core.contract.bounds import Config, KeepingConfig
 from colla.core.contract.effects import Refusal
 from colla.core.contract.events import MessageReceived
 from colla.core.contract.views import Election
+from colla.core.services.keeping.keeper import PenMessage
 from colla.core.services.keeping.messages import Charter, PenAsk, PenBeat, PenRefusal, Reign, Seating
 from colla.core.services.keeping.requests import DescribeData, HandOverData, HoldProgram, TakeOver
 from colla.core.services.requests import EntrustService, ModifyService, SetSecrets, Written
@@ -205,6 +207,27 @@ def test_a_computer_that_may_not_run_it_has_no_seat_and_no_say() -> None:
     wiki.writer(2.0)
     assert wiki.status().confirmed.ballot == held
     assert outsider.seats.kept(wiki.service).notes == had
+
+
+def test_a_seat_that_lies_breaks_no_node_and_the_owner_gets_the_service_back(seed: int) -> None:
+    group = SimGroup(seed, Election.HASHING)
+    group.grow(3)
+    group.run(4.0)
+    owner, friend, liar = group.computers
+    service = group.deploy("wiki", keeps=Keeps(writes="available" if seed % 2 else "consistent"))
+    group.run(3.0)
+    known = liar.core.catalogue.service(service)
+    changed = ChangedNode(liar.core, group.world.random("liar"), known, get_args(PenMessage))
+    for _ in range(40):
+        for send in changed.lies(liar.clock.now()):
+            liar.perform(send)
+        owner.ask(DescribeData(service))
+        group.run(0.3)
+    liar.power_off()
+    group.answer(owner, EntrustService(service, RunsOn(nodes=(friend.node.hex(),))))
+    group.answer(owner, TakeOver(service, owner.node))
+    group.run(1.0)
+    group.until(lambda: owner.serves(service) or friend.serves(service), 30.0)
 
 
 def test_program_and_data_leave_a_computer_whose_owner_gives_too_little_disk() -> None:

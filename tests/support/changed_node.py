@@ -33,9 +33,10 @@ from colla.core.records.spreading import Carried
 from colla.core.services import catalogue
 from colla.core.services.messages import KeysErrand, KeysQuery, Mastership, Supervision, digest_of
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
+from colla.model.keeping import COUNT_MAX, PenBallot
 from colla.model.location import TERM_MAX, Ballot
 from colla.model.record import TOPIC_CATALOGUE, Key, SignedRecord, Stamp, encode_body
-from colla.model.service import RunsOn, Service
+from colla.model.service import Origin, RunsOn, Service
 
 TERM_LEAST = 1000
 """No term that it makes up is lower, and no honest one gets so far: so they can be told apart."""
@@ -68,13 +69,13 @@ def sending(core: Core, to: NodeId, message: Message, now: Instant) -> Send:
 class ChangedNode:
     """Changes the core; it is after that service. `told` counts the lies that were messages, by kind."""
 
-    def __init__(self, core: Core, rng: Random, service: Service) -> None:
+    def __init__(self, core: Core, rng: Random, service: Service, habits: Sequence[type] = ()) -> None:
         self._core, self._rng, self._service = core, rng, service
         self._me = core.identity.node
         self._others = core.setting.others()
         self.told: Counter[type] = Counter()
         # Some lies harm only when they are kept up, and others are not in their way: each liar has habits.
-        self._habits = rng.sample(core.codec.types, 4)
+        self._habits = habits or rng.sample(core.codec.types, 4)
         self._bends, self._withholds = rng.choice((0.0, 0.1, 0.5)), rng.choice((0.0, 0.0, 0.3))
         self._unsaid: list[type] = []
         self._overheard: dict[type, Message] = {}
@@ -87,6 +88,9 @@ class ChangedNode:
             ),
             SignedRecord: lambda: rng.choice(core.book.all_records(TOPIC_CATALOGUE)).signed,
             Ballot: self._ballot,
+            PenBallot: lambda: PenBallot(
+                service.origin.epoch, rng.choice((1, TERM_LEAST, COUNT_MAX)), self._me
+            ),
             PresenceClaim: self._presence_claim,
             SignedAnnouncement: self._announcement,
             bool: lambda: rng.random() < 0.6,
@@ -125,6 +129,7 @@ class ChangedNode:
                 (catalogue.KIND_ADOPTED, service.id, catalogue.Adopted(member, anybody)),
                 (catalogue.KIND_DELEGATES, service.id, catalogue.Delegates((member,))),
                 (catalogue.KIND_WANTED, service.id, catalogue.Wanted(False, service.epoch + 1)),
+                (catalogue.KIND_ORIGIN, service.id, Origin(service.origin.epoch + 1, self._me)),
                 (catalogue.KIND_GONE, service.id, None),
                 (catalogue.KIND_SPEC, rival, catalogue.Specified(nonce, Stamp(1, 0), mine)),
             )
@@ -183,6 +188,8 @@ class ChangedNode:
         rng, origin, inner = self._rng, get_origin(kind), get_args(kind)
         if origin is Annotated:
             value, least = self._value(inner[0]), inner[1].min_length
+            if inner[0] is int and inner[1].ge is not None:
+                return max(value, inner[1].ge)
             return (
                 rng.randbytes(least) if least and isinstance(value, bytes) and len(value) != least else value
             )
