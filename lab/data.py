@@ -6,13 +6,17 @@ python -m lab failover
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from pathlib import Path
 from random import Random
 from typing import Annotated, get_args
 
 import msgspec
 import typer
+from msgspec.structs import replace
 
 from colla.cli.command import Here
 from colla.core.contract.views import Election
@@ -20,7 +24,7 @@ from colla.model.keeping import Writes
 from colla.sim import scenario_acts as acts
 from colla.sim.consistency import watch
 from colla.sim.environment import Behaviour
-from colla.sim.scenario import FirstService, NodeGives, Outcome, Play, Scenario, run_scenario
+from colla.sim.scenario import FirstService, NodeGives, Outcome, Play, Scenario, play_out
 from colla.sim.scenario_acts import AnyAct, Blow, Moment
 from colla.sim.seats import Habit
 from lab.chaos import LINES, RUN, Hunt, Seed, hunt
@@ -28,7 +32,7 @@ from lab.experiment import Options, carry_out, declare, heading, show
 from lab.results import Table, quantile
 
 SERVICE = "notes"
-NODES_WEIGHTS = {2: 6, 3: 11, 4: 2, 5: 1}
+NODES_WEIGHTS = {2: 8, 3: 18, 4: 3, 5: 1}
 BLOWS_WEIGHTS: dict[Blow, int] = {
     "power-off": 5,
     "kill": 3,
@@ -40,69 +44,83 @@ BLOWS_WEIGHTS: dict[Blow, int] = {
 }
 SPANS_WEIGHTS = {(0.0, 0.1): 2, (0.1, 3.0): 3, (3.0, 6.0): 4, (9.5, 12.0): 1}
 """From one fault to the next: at once, within the lease, while the pen passes, while the silent lose their votes."""
-LAST_FAULT_S = 16.0
+HASTY: dict[str, float | int] = {
+    "presence.silence_s": 1.5,
+    "presence.refutation_s": 0.3,
+    "keeping.vote_s": 2.5,
+    "keeping.gather_s": 5.0,
+    "keeping.trouble_s": 3.0,
+}
+"""Safety rests on none of these. Groups that give each other up before a lease ends change pens and seats far more often."""
+HASTY_SPANS_WEIGHTS = {(0.0, 0.1): 2, (0.1, 2.5): 4, (2.5, 5.0): 4}
+SEEDS_OF_A_GROUP = 10
+"""So many seeds begin with the same group, which a hunt forms once for all of them."""
+LAST_FAULT_S = 13.0
 WHOLE_EVERY = 25
-"""One seed in so many goes on until everything else in the group is consistent too."""
+"""One group in so many goes on until everything else in the group is consistent too."""
 STARTS_IN_HALF_A_SECOND = Behaviour(prepare_s=0.05, ready_s=0.45, jitter=0.0)
 
 
 def writes_of(seed: int) -> Writes:
-    """Of every three seeds two are `consistent`."""
-    return "consistent" if seed % 3 else "available"
+    """Of every three groups two are `consistent`."""
+    return "available" if seed // SEEDS_OF_A_GROUP % 3 == 2 else "consistent"
+
+
+def beginning(number: int) -> Scenario:
+    """That group with its service, before anything happens."""
+    rng = Random(f"data/group/{number}")
+    count = rng.choices([*NODES_WEIGHTS], [*NODES_WEIGHTS.values()])[0]
+    service = FirstService(
+        name=SERVICE,
+        active=rng.random() > 0.05,
+        writes=writes_of(number * SEEDS_OF_A_GROUP),
+        seats=rng.choice((2, 3, 3, count)),
+    )
+    idle = count == 3 and rng.random() < 0.2
+    return Scenario(
+        seed=number,
+        nodes=count,
+        election=list(Election)[number % 2],
+        line=rng.choice(LINES),
+        config=HASTY if rng.random() < 0.6 else {},
+        contributions=(NodeGives(node="n2", gives=acts.Gives(environments=())),) if idle else (),
+        services=(service,),
+        stays_s=1.0,
+        habit=Habit(rng.choice((20_000, 20_000, 500_000)), rng.choice((0.0, 0.0, 0.05)), rng.random() < 0.3),
+        write_every_s=2.0,
+        data_only=number % WHOLE_EVERY != WHOLE_EVERY - 1,
+    )
 
 
 class Composer:
     """Draws one short scenario. Faults fall on who matters, at the moments that matter; one disk at most is lost."""
 
     def __init__(self, seed: int) -> None:
-        self._seed = seed
-        self._rng = rng = Random(f"data/{seed}")
-        self._nodes = [f"n{n}" for n in range(rng.choices([*NODES_WEIGHTS], [*NODES_WEIGHTS.values()])[0])]
+        self._rng = Random(f"data/{seed}")
+        self._beginning = beginning(seed // SEEDS_OF_A_GROUP)
+        self._nodes = [f"n{number}" for number in range(self._beginning.nodes)]
+        self._spans = HASTY_SPANS_WEIGHTS if self._beginning.config else SPANS_WEIGHTS
         self._disk_lost = False
 
     def compose(self) -> Scenario:
         """The scenario of this seed."""
-        rng, count = self._rng, len(self._nodes)
-        rare = (
-            self._wires,
-            self._slowness,
-            self._politeness,
-            self._person,
-            self._lost_disk,
-            self._program,
-            self._blackout,
-        )
-        draws: list[Callable[[float], list[AnyAct]]] = [self._blow, self._ambush, *rng.sample(rare, 2)]
-        born = rng.random() > 0.1
-        drawn: list[AnyAct] = [] if born else [acts.Activate(at_s=0.0, service=SERVICE)]
-        at_s = 0.1 if born else 0.03
-        for _ in range(rng.randint(2, 7)):
+        rng = self._rng
+        rare = (self._wires, self._slowness, self._politeness, self._person, self._lost_disk, self._program)
+        draws: list[Callable[[float], list[AnyAct]]] = [self._blow, self._ambush]
+        draws += rng.sample((*rare, self._blackout, self._lag), 3)
+        active = self._beginning.services[0].active
+        drawn: list[AnyAct] = [] if active else [acts.Activate(at_s=0.0, service=SERVICE)]
+        at_s = round(rng.uniform(0.03, 1.0), 3)
+        for _ in range(rng.randint(3, 9)):
             if at_s <= LAST_FAULT_S:
                 drawn.append(acts.Write(at_s=round(at_s - rng.uniform(0.0, 0.03), 3)))
                 drawn += rng.choice(draws)(at_s)
                 at_s = round(at_s + self._span_s(), 3)
-        witness = count == 3 and rng.random() < 0.25
-        service = FirstService(
-            name=SERVICE, active=born, writes=writes_of(self._seed), seats=rng.choice((2, 3, 3, 3, 3, count))
-        )
-        return Scenario(
-            nodes=count,
-            election=list(Election)[self._seed % 2],
-            line=rng.choice(LINES),
-            contributions=(NodeGives(node="n2", gives=acts.Gives(environments=())),) if witness else (),
-            services=(service,),
-            acts=tuple(sorted(drawn, key=lambda act: act.at_s)),
-            ends_s=max(at_s, *(act.at_s for act in drawn)),
-            stays_s=1.0,
-            habit=Habit(
-                rng.choice((20_000, 20_000, 500_000)), rng.choice((0.0, 0.0, 0.05)), rng.random() < 0.3
-            ),
-            write_every_s=2.0,
-            data_only=self._seed % WHOLE_EVERY != 0,
-        )
+        drawn.sort(key=lambda act: act.at_s)
+        return replace(self._beginning, acts=tuple(drawn), ends_s=max(at_s, drawn[-1].at_s))
 
     def _span_s(self) -> float:
-        return round(self._rng.uniform(*self._rng.choices([*SPANS_WEIGHTS], [*SPANS_WEIGHTS.values()])[0]), 3)
+        return round(self._rng.uniform(*self._rng.choices([*self._spans], [*self._spans.values()])[0]), 3)
 
     def _lasts_s(self) -> float | None:
         return None if self._rng.random() < 0.2 else round(self._span_s() + self._span_s(), 3)
@@ -132,6 +150,17 @@ class Composer:
 
     def _blackout(self, at_s: float) -> list[AnyAct]:
         return [acts.PowerOff(at_s=at_s, node=node, lasts_s=self._span_s()) for node in self._nodes]
+
+    def _lag(self, at_s: float) -> list[AnyAct]:
+        """A seat falls behind, and then the writer goes."""
+        later_s = round(at_s + self._rng.uniform(0.2, 3.0), 3)
+        return [
+            acts.LoseSegments(
+                at_s=at_s, node=self._rng.choice(acts.PARTS), lasts_s=later_s - at_s + self._span_s()
+            ),
+            acts.Write(at_s=at_s),
+            acts.blow(self._kind(), "writer", later_s, self._lasts_s()),
+        ]
 
     def _one_of(self, *choices: AnyAct) -> list[AnyAct]:
         return [self._rng.choice(choices)]
@@ -207,7 +236,41 @@ def compose(seed: int) -> Scenario:
 
 def run_seed(case: Seed) -> Outcome:
     """Run one."""
-    return run_scenario(compose(case.seed), case.seed, f"{RUN} {case.seed}.toml --seed {case.seed}")
+    return _play(Play(compose(case.seed), case.seed), case)
+
+
+def _play(play: Play, case: Seed) -> Outcome:
+    play.scenario, play.group.replay = compose(case.seed), f"{RUN} {case.seed}.toml"
+    return replace(play_out(play), seed=case.seed)
+
+
+@lru_cache(maxsize=1)
+def _formed(number: int) -> Play:
+    play = Play(beginning(number), number)
+    play.form()
+    return play
+
+
+def fork_seed(case: Seed) -> Outcome:
+    """The same as `run_seed`, in a copy of this process in which the group is formed already. Only where no threads run."""
+    try:
+        play = _formed(case.seed // SEEDS_OF_A_GROUP)
+    except AssertionError:
+        return run_seed(case)  # It fails again, and tells how.
+    context = multiprocessing.get_context("fork")
+    answer, telling = context.Pipe(duplex=False)
+
+    def run() -> None:
+        gc.disable()
+        telling.send(_play(play, case))
+
+    copy = context.Process(target=run)
+    copy.start()
+    telling.close()
+    with answer:
+        outcome: Outcome = answer.recv()
+    copy.join()
+    return outcome
 
 
 def summary(outcomes: Sequence[Outcome]) -> Table:
@@ -253,7 +316,6 @@ def failover_s(case: Death) -> float:
     group, clients = play.group, play.stage.clients[SERVICE]
     for computer in group.computers:
         computer.environment.behaviour = STARTS_IN_HALF_A_SECOND
-    clients.settle()
     watch(group, anew=True)
     group.run(group.world.random("death").uniform(2.0, 6.0))
     clients.ranked()[0].wipe()
@@ -286,7 +348,7 @@ async def data(here: Here, options: Options, count: Count = 200, out: Out = Path
     Each seed composes up to half a minute of faults for two to five computers. No confirmed note may be lost, and after peace
     there must be one pen and equal seats within a minute. Called again, it goes on where it stopped.
     """
-    await hunt(here, options, count, out, Hunt("data", compose, run_seed, summary))
+    await hunt(here, options, count, out, Hunt("data", compose, fork_seed, summary))
 
 
 async def failover(

@@ -342,7 +342,7 @@ def notice_kinds() -> list[str]:
     """The kinds of all notices in the source: the first argument of `notify` and of `Notice` or `NoticeReport`."""
     kinds: dict[str, None] = {}
     for path in sorted((ROOT / "src/colla").rglob("*.py")):
-        if "access" in path.parts or "sim" in path.parts:
+        if path.relative_to(ROOT / "src/colla").parts[0] in ("access", "sim"):
             continue  # A gateway's pages are called notices too.
         for call in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(call, ast.Call) and call.args:

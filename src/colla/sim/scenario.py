@@ -161,6 +161,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     Programs that keep data have that `habit`, and get a note about every `write_every_s`. Acts may then name the `writer`, and
     `second` and `third` for the others with the newest data. With `data_only` the run ends as soon as the data are at peace.
+    A `seed` counts instead of that of the run.
     """
 
     story: str = ""
@@ -179,6 +180,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     habit: Habit = Habit()
     write_every_s: Seconds = 0.5
     data_only: bool = False
+    seed: int | None = None
 
     def all_acts(self, rng: Random) -> list[Act]:
         """The acts and what the patterns of presence come to, in order of time."""
@@ -325,6 +327,8 @@ class Play:
     def __init__(self, scenario: Scenario, seed: int, replay: str = "") -> None:
         """`replay` is the command that runs the same again."""
         self.scenario = scenario
+        self.formed = False
+        seed = seed if scenario.seed is None else scenario.seed
         self.group = SimGroup(
             seed, scenario.election, scenario.configuration(), line=scenario.line, replay=replay
         )
@@ -336,7 +340,8 @@ class Play:
 
     def run(self) -> None:
         """All of it. Raises `Violation` or `Failed`."""
-        self.form()
+        if not self.formed:
+            self.form()
         self.act()
         self.stage.peace()
         peace_s = self.stage.now_s
@@ -353,11 +358,12 @@ class Play:
     def _settle_data(self, name: str, clients: Clients) -> None:
         """The owner wants the service to run. Only where a disk was lost may it wait for a person to take over."""
         stage = self.stage
+        self.group.until(stage.restart_stopped, PEACE_WITHIN_S, "those that were stopping are back")
         held = [one.core.catalogue.service(clients.service) for one in self.group.up()]
         if any(service is not None and not service.active for service in held):
             clients.settled(PERSON_COMES_S)
             stage.perform(Activate(at_s=0.0, service=name))
-        if clients.disk_lost and clients.settled(PEACE_WITHIN_S / 2) is None and not clients.holders():
+        if clients.disk_lost and clients.settled(PERSON_COMES_S) is None and not clients.holders():
             heir = max(self.group.up(), key=lambda one: one.seats.kept(clients.service).position)
             stage.perform(TakeOver(at_s=0.0, service=name, to=heir.name))
         clients.settle()
@@ -393,6 +399,11 @@ class Play:
         for computer in group.computers:
             stage.note(computer)
         group.run(MEETING_S)
+        for service in scenario.services:
+            if service.writes is not None and service.active:
+                stage.clients[service.name].settle()
+                group.run(MEETING_S)
+        self.formed = True
 
     def _remember_founder(self) -> None:
         """Whoever joined knows where its ticket led. Among homes nothing else may lead out: the addresses of others

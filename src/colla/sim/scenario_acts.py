@@ -58,6 +58,7 @@ from colla.sim.environment import WELL_BEHAVED, Behaviour
 from colla.sim.group import SimGroup
 from colla.sim.network import PASS, Line, Parcel, Partition, Rule, Verdict
 from colla.sim.notes import Clients
+from colla.sim.seats import Segment
 
 POLL_S = 0.05
 """How often it is looked whether a request was answered."""
@@ -179,6 +180,8 @@ class Stage:
         """The computer at which each service was created, by name."""
         self.clients: dict[str, Clients] = {}
         """Of each service that keeps data."""
+        self.stopping: dict[Computer, int] = {}
+        """Who was asked to stop, and in which of its starts."""
         self.write_every_s = 0.5
         self.creating: dict[str, None] = {}
         self.left: dict[str, None] = {}
@@ -265,6 +268,10 @@ class Stage:
             return False
         computer.start()
         return True
+
+    def restart_stopped(self) -> bool:
+        """Start those whose goodbye has outlasted the faults; whether none is left to wait for."""
+        return all(not self.start(one) or one.starts > start for one, start in self.stopping.items())
 
     def introduce(self, computer: Computer) -> None:
         """Its settings name all others, as after a time in the group."""
@@ -498,6 +505,7 @@ class Stop(Fault, frozen=True, kw_only=True):
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if not computer.up:
             return False
+        stage.stopping[computer] = computer.starts
         computer.stop(keep_replicas=self.keep_replicas)
         stage.after(self.lasts_s, stage.start, computer)
         return True
@@ -998,6 +1006,18 @@ class DamageSeat(MemberAct, frozen=True, kw_only=True):
         return bool(computer.seats.disk)
 
 
+class LoseSegments(WireAct, frozen=True, kw_only=True):
+    """No data of other seats reach the computer, and no word that they kept any; all else does."""
+
+    node: NodeName
+
+    def nodes(self) -> tuple[str, ...]:
+        return (self.node,)
+
+    def rule(self, stage: Stage) -> Rule:
+        return network.Losing((Segment,), targets=(self.node,))
+
+
 class HangFreezes(Fault, frozen=True, kw_only=True):
     """No cut of a frozen program comes to its end on this computer."""
 
@@ -1253,6 +1273,7 @@ AnyAct = (
     | TakeOver
     | HoldProgram
     | DamageSeat
+    | LoseSegments
     | HangFreezes
     | Ambush
     | Contribute
