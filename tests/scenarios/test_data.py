@@ -298,8 +298,22 @@ def test_a_lid_closes_while_the_pen_is_granted(moment: acts.Moment) -> None:
 @pytest.mark.parametrize("who", ["writer", "second"])
 def test_an_old_disk_comes_back(writes: Writes, who: str) -> None:
     wiki = Wiki(writes)
-    wiki.do(acts.OldDisk(at_s=0, node=who, returns_s=4.0))
+    wiki.do(acts.OldDisk(at_s=0, node=who, returns_s=4.0, noticed=True))
     wiki.group.run(5.0)
+    wiki.ends_whole()
+
+
+def test_an_old_disk_that_went_on_alone_does_not_beat_what_was_confirmed() -> None:
+    wiki = Wiki("consistent", nodes=2)
+    first, other = wiki.clients.ranked()
+    wiki.do(acts.OldDisk(at_s=0, node="writer", returns_s=7.0))
+    assert wiki.answering(6.5)
+    wiki.clients.every_s = None
+    other.power_off()
+    wiki.group.run(VOTED_OUT_S)
+    assert wiki.clients.holders() == [first]
+    other.start()
+    wiki.group.run(SUCCESSOR_S)
     wiki.ends_whole()
 
 

@@ -18,16 +18,23 @@ FOLLOWED = Habit()
 
 
 class Wiki:
-    """It has all its seats when it is made. With `witness`, the third computer runs nothing."""
+    """It has all its seats when it is made. With `witness`, there are two, and the third computer runs nothing."""
 
     def __init__(
-        self, writes: Writes, nodes: int = 3, *, witness: bool = False, habit: Habit = FOLLOWED
+        self,
+        writes: Writes,
+        nodes: int = 3,
+        *,
+        witness: bool = False,
+        config: dict[str, float] | None = None,
+        habit: Habit = FOLLOWED,
     ) -> None:
         scenario = Scenario(
             nodes=nodes,
             election=list(Election)[SEED % 2],
             contributions=(NodeGives(node="n2", gives=acts.Gives(environments=())),) if witness else (),
-            services=(FirstService(name="wiki", writes=writes),),
+            services=(FirstService(name="wiki", writes=writes, seats=2 if witness else 3),),
+            config=config or {},
             habit=habit,
             write_every_s=1.0,
             data_only=True,
@@ -36,8 +43,6 @@ class Wiki:
         play.form()
         self.group, self.stage, self.clients = play.group, play.stage, play.stage.clients["wiki"]
         self.service = self.clients.service
-        self.clients.settle(10.0)
-        self.group.run(2.0)
 
     @property
     def writer(self) -> Computer:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import data_mutations as data
 from mutation_breaks import (
     accepts_any_signature,
     adopts_nothing,
@@ -234,4 +235,5 @@ MUTATIONS = (
         the_master_stands_still,
         (0, 1),
     ),
+    *(Mutation(*one) for one in data.LEFT_OUT),
 )

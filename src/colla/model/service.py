@@ -312,10 +312,13 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A person's word on where a service's data begin: at its first deploy, and with a higher `epoch` at every take-over."""
+    """A person's word on where a service's data begin: at its first deploy, and with a higher `epoch` at every take-over.
+    `began_ms` names the life that `first` was in then, as its announcement does.
+    """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
     first: Annotated[NodeId, Meta(max_length=32)] = NodeId(b"")
+    began_ms: int = 0
 
 
 class Service(msgspec.Struct, frozen=True):

@@ -570,9 +570,13 @@ class Wipe(Fault, frozen=True, kw_only=True):
 
 
 class OldDisk(NodeAct, frozen=True, kw_only=True):
-    """A backup of the disk is taken now; after `returns_s` the node is started with it, and forks its logs."""
+    """A backup of the disk is taken now; after `returns_s` the node is started with it, and forks its logs.
+
+    Kept data may then part into two histories, unless it is `noticed`: the scenario sees to it that somebody is there who knows better.
+    """
 
     returns_s: Seconds
+    noticed: bool = False
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if not computer.runs:
@@ -581,6 +585,8 @@ class OldDisk(NodeAct, frozen=True, kw_only=True):
         seats = dict(computer.seats.disk)
 
         def restore() -> None:
+            for clients in () if self.noticed else stage.clients.values():
+                clients.relax()
             stage.introduce(computer)
             computer.restore_disk(durable, objects, seats)
             stage.start(computer)

@@ -199,7 +199,7 @@ class ServiceRequests:
         if after.origin.epoch:
             return specification, None
         epoch = self._setting.rng.randint(1, FIRST_EPOCH_MAX)
-        return specification, Origin(epoch, seating.first_seat(here, self._setting.me))
+        return specification, self._origin(epoch, seating.first_seat(here, self._setting.me))
 
     def _take_over(self, service: Service, node: NodeId, now: Instant) -> Items:
         if not service.seats:
@@ -209,7 +209,11 @@ class ServiceRequests:
             raise CollaError("not_found", message, f"`colla data {service.name}` shows who has its data.")
         # By the clock, so that of two people who do not hear of each other the later one has the last word.
         epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
-        return _origin_items(service.id, Origin(epoch, node))
+        return _origin_items(service.id, self._origin(epoch, node))
+
+    def _origin(self, epoch: int, first: NodeId) -> Origin:
+        entry = self._setting.presence.entry(first)
+        return Origin(epoch, first, entry.announcement.began_ms if entry else 0)
 
     def _write(
         self, request_id: int, service: ServiceId, items: Sequence[tuple[Key, bytes]], now: Instant

@@ -174,9 +174,12 @@ class Asking:
             founded = Charter(self.ballot, 0, Seating((me,), service.writes), None, copies)
             self.grant = Grant(founded, me, willing[me], True)
         else:
-            source = (
-                rules.newest_state(willing, me) if charter.consistent else branches.weightiest(willing, me)
-            )
+            source = branches.weightiest(willing, me)
+            newest = rules.newest_state(willing, me)
+            if charter.consistent and not branches.was_passed_over(
+                willing[source].line, willing[newest].line
+            ):
+                source = newest
             copies = charter.copies if me in charter.keeping else (me, *charter.copies)[:COPIES_MAX]
             charter = replace(charter, ballot=self.ballot, revision=0, copies=copies)
             self.grant = Grant(charter, source, willing[source], charter.seating.voters[0] in willing)
@@ -195,7 +198,8 @@ class Asking:
             if node != setting.me and one.bound_to == node:
                 return f"waits for the pen, which {setting.name(node)} holds"
         if charter is None and rules.may_found(service.origin, setting.me):
-            return ""
+            unheard = self.ballot is None and rules.unheard_before_birth(setting, service, standings)
+            return lacking_text(setting, service, standings) if unheard else ""
         patient = not runs or now.boot_s - self._awake_s < self._config.start_bound_s
         return lacking_text(setting, service, standings, gathers=patient)
 
@@ -221,7 +225,9 @@ class Asking:
             return False
         if charter is None:
             service = setting.catalogue.service(self._seat.service)
-            return service is not None and rules.may_found(service.origin, setting.me)
+            if service is None or not rules.may_found(service.origin, setting.me):
+                return False
+            return self.ballot is not None or not rules.unheard_before_birth(setting, service, standings)
         sound = [node for node in rules.sound(standings) if node in willing]
         if charter.consistent:
             return rules.are_enough(charter, sound)

@@ -55,6 +55,13 @@ def outweighs(line: Line, other: Line) -> bool:
     return any(_weight(mine)) and _with_first(line, other) > _with_first(other, line)
 
 
+def was_passed_over(line: Line, newer: Line) -> bool:
+    """Whether `line` should stay although writes are `consistent` and another state is newer. That lacks confirmed writes only
+    if it was granted by an old disk of which nobody there could know.
+    """
+    return _weight(beyond(line, newer))[0] > 0 and outweighs(line, newer)
+
+
 def _weight(reigns: list[Reign]) -> tuple[int, int]:
     return sum(one.answers for one in reigns if one.consistent), sum(one.answers for one in reigns)
 

@@ -63,7 +63,10 @@ def lacking_text(
     here = entitled(setting, service.id)
     charter = rules.newest_charter(standings.values(), service.origin.epoch)
     if charter is None:
-        return "" if service.origin.first in here else cut_off_text(setting, service, [service.origin.first])
+        first = service.origin.first
+        needed = rules.unheard_before_birth(setting, service, standings) if first in here else [first]
+        absent = [node for node in needed if node not in here]
+        return cut_off_text(setting, service, absent) if absent else ""
     sound = rules.sound(standings)
     missing = [node for node in dict.fromkeys((*charter.voting, charter.ballot.node)) if node not in here]
     if not charter.consistent:

@@ -14,7 +14,7 @@ from colla.core.services.keeping.messages import Charter, Mark, Seating, Standin
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.keeping import PenBallot
-from colla.model.service import Origin
+from colla.model.service import Origin, Service
 
 
 def counts(setting: Setting, service: ServiceId, node: NodeId) -> bool:
@@ -26,6 +26,19 @@ def counts(setting: Setting, service: ServiceId, node: NodeId) -> bool:
 def may_found(origin: Origin, node: NodeId) -> bool:
     """Birth: the first list of an epoch is made by the computer that a person's record names."""
     return node == origin.first
+
+
+def unheard_before_birth(
+    setting: Setting, service: Service, standings: Mapping[NodeId, Standing]
+) -> list[NodeId]:
+    """Who has yet to say that it knows of no list. A first seat that has started anew since it was named, and has none, may have
+    made one and lost its disk: it must not begin again with empty folders.
+    """
+    entry, first = setting.presence.entry(service.origin.first), standings.get(service.origin.first)
+    if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.charter):
+        return []
+    nodes = (one.id for one in setting.membership.nodes())
+    return [node for node in nodes if node not in standings and counts(setting, service.id, node)]
 
 
 def breaks_tie(seating: Seating, have: Collection[NodeId]) -> bool:

@@ -309,7 +309,8 @@ class Seat:
                 return False
             line = (*beat.ancestors, beat.reign)
             # Who asked this seat for the pen has weighed its state already.
-            if not charter.consistent and self._asked != ballot and branches.outweighs(self.line, line):
+            stays = branches.was_passed_over if charter.consistent else branches.outweighs
+            if self._asked != ballot and stays(self.line, line):
                 self.laid(ballot)
                 self._objected = ballot
                 self._promise(PenBallot(ballot.epoch, min(ballot.term + 1, COUNT_MAX), me), now)
