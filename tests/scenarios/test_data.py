@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ProcessPoolExecutor
 from itertools import permutations
+from multiprocessing import get_context
 
 import pytest
 from data_scenes import Wiki
 
+from colla.core.contract.effects import PutAside
 from colla.core.contract.roles import Role
 from colla.core.members.requests import GiveRole
 from colla.core.services.keeping.requests import TakeOver
 from colla.model.keeping import Writes
 from colla.sim import scenario_acts as acts
+from colla.sim.scenario import read_scenario, run_scenario, write_scenario
 from colla.sim.seats import Habit
 from lab.chaos import Seed
-from lab.data import Death, failover_s, run_seed
+from lab.data import Death, compose, failover_s, fork_seed, run_seed
 
 both = pytest.mark.parametrize("writes", ["consistent", "available"])
+LONG = pytest.mark.slow
+mostly = pytest.mark.parametrize("writes", ["consistent", pytest.param("available", marks=LONG)])
 SUCCESSOR_S = 9.0
 UNNOTICED_S = 1.0
 VOTED_OUT_S = 15.0
@@ -30,7 +36,7 @@ def test_the_writers_computer_dies_with_its_disk(writes: Writes, seed: int) -> N
     assert failover_s(Death(writes, seed)) <= SUCCESSOR_S
 
 
-@both
+@mostly
 @pytest.mark.parametrize("how", ["drain", "down", "update"])
 def test_a_planned_move_is_one_stop_and_start(writes: Writes, how: str) -> None:
     wiki = Wiki(writes)
@@ -46,7 +52,7 @@ def test_a_planned_move_is_one_stop_and_start(writes: Writes, how: str) -> None:
     wiki.ends_whole()
 
 
-@both
+@mostly
 def test_a_seat_dies_and_another_computer_takes_its_place(writes: Writes) -> None:
     wiki = Wiki(writes, nodes=4)
     wiki.do(acts.PowerOff(at_s=0, node="second"))
@@ -81,6 +87,39 @@ def test_both_sides_of_a_cut_write_and_the_one_that_wrote_less_becomes_a_branch(
     assert wiki.lasting_branches()
 
 
+def test_what_a_writer_confirmed_alone_just_before_it_died_waits_for_a_person() -> None:
+    wiki = Wiki("available", nodes=2)
+    home = wiki.writer
+    wiki.clients.every_s = None
+    wiki.group.run(1.0)
+    wiki.do(acts.CutInTwo(at_s=0, side=("writer",)))
+    wiki.group.run(5.0)
+    assert wiki.clients.ask(home)
+    wiki.group.run(0.1)
+    home.power_off()
+    assert wiki.answering(4.0)
+    wiki.ends()
+    assert wiki.lasting_branches()
+
+
+def test_a_seat_that_is_needed_no_more_and_dies_before_it_has_put_its_state_aside_does_so_later() -> None:
+    wiki = Wiki("available", nodes=4)
+    home = wiki.writer
+    wiki.do(acts.CutInTwo(at_s=0, side=("writer",)))
+    assert home in wiki.answering(3.0)
+    home.power_off()
+    assert wiki.answering(20.0)
+    wiki.group.heal()
+    home.start()
+    seat = home.seats.of(wiki.service)
+    perform = seat.perform
+    seat.perform = lambda effect: None if isinstance(effect, PutAside) else perform(effect)
+    wiki.group.run(5.0)
+    home.kill()
+    wiki.ends()
+    assert wiki.lasting_branches()
+
+
 def test_a_cut_during_which_nobody_writes_leaves_nothing_to_look_at() -> None:
     wiki = Wiki("available", habit=Habit(writes_at_start=True))
     wiki.clients.every_s = None
@@ -94,7 +133,9 @@ def test_a_cut_during_which_nobody_writes_leaves_nothing_to_look_at() -> None:
     assert not wiki.lasting_branches()
 
 
-@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+@pytest.mark.parametrize(
+    "order", [pytest.param(one, marks=[LONG] * (one[0] != 2)) for one in permutations(range(3))], ids=str
+)
 def test_after_all_were_off_it_starts_when_enough_are_back(order: tuple[int, ...]) -> None:
     wiki = Wiki("consistent")
     seats = wiki.clients.ranked()
@@ -108,7 +149,7 @@ def test_after_all_were_off_it_starts_when_enough_are_back(order: tuple[int, ...
     wiki.ends_whole()
 
 
-@pytest.mark.parametrize("first", range(3))
+@pytest.mark.parametrize("first", [pytest.param(0, marks=LONG), pytest.param(1, marks=LONG), 2])
 def test_after_all_were_off_one_alone_goes_on_after_a_minute_if_writes_are_available(first: int) -> None:
     wiki = Wiki("available")
     seats = wiki.clients.ranked()
@@ -132,7 +173,7 @@ def test_a_writer_that_wakes_answers_nobody(writes: Writes) -> None:
     wiki.ends_whole()
 
 
-@both
+@mostly
 def test_a_slow_upload_loses_nothing(writes: Writes) -> None:
     wiki = Wiki(writes)
     writer = wiki.writer
@@ -151,7 +192,7 @@ def test_the_program_goes_on_when_its_agent_crashes(writes: Writes) -> None:
     wiki.ends_whole()
 
 
-@both
+@mostly
 @pytest.mark.parametrize("who", ["writer", "second"])
 def test_damaged_data_are_fetched_from_another_seat(writes: Writes, who: str) -> None:
     wiki = Wiki(writes)
@@ -160,7 +201,7 @@ def test_damaged_data_are_fetched_from_another_seat(writes: Writes, who: str) ->
     wiki.ends_whole()
 
 
-@both
+@mostly
 def test_a_program_that_hangs_in_a_freeze_is_thawed_and_its_answers_wait(writes: Writes) -> None:
     wiki = Wiki(writes, habit=Habit(pause_s=0.05))
     wiki.do(acts.HangFreezes(at_s=0, node="writer"))
@@ -168,7 +209,7 @@ def test_a_program_that_hangs_in_a_freeze_is_thawed_and_its_answers_wait(writes:
     wiki.ends_whole()
 
 
-@both
+@mostly
 @pytest.mark.parametrize("who", ["writer", "second"])
 def test_the_service_goes_on_without_a_full_disk(writes: Writes, who: str) -> None:
     wiki = Wiki(writes, nodes=4)
@@ -178,7 +219,7 @@ def test_the_service_goes_on_without_a_full_disk(writes: Writes, who: str) -> No
     wiki.ends_whole()
 
 
-@both
+@mostly
 @pytest.mark.parametrize("blow", ["mute", "deaf"])
 def test_a_writer_whose_line_works_one_way_is_replaced(writes: Writes, blow: acts.Blow) -> None:
     wiki = Wiki(writes)
@@ -189,7 +230,7 @@ def test_a_writer_whose_line_works_one_way_is_replaced(writes: Writes, blow: act
     wiki.ends()
 
 
-@both
+@mostly
 def test_one_seat_that_does_not_hear_the_writer_disturbs_nobody(writes: Writes) -> None:
     wiki = Wiki(writes)
     wiki.do(acts.OneWay(at_s=0, sources=("writer",), targets=("second",)))
@@ -200,7 +241,7 @@ def test_one_seat_that_does_not_hear_the_writer_disturbs_nobody(writes: Writes) 
 # -- two computers --------------------------------------------------------------------------------------------
 
 
-@both
+@mostly
 @pytest.mark.parametrize("dies", [0, 1], ids=["first dies", "other dies"])
 @pytest.mark.parametrize("returns", [0, 1], ids=["first returns", "other returns"])
 def test_two_computers_die_and_return_in_every_order(writes: Writes, dies: int, returns: int) -> None:
@@ -294,13 +335,24 @@ def test_a_lid_closes_while_the_pen_is_granted(moment: acts.Moment) -> None:
     wiki.ends_whole()
 
 
-@both
+@mostly
 @pytest.mark.parametrize("who", ["writer", "second"])
 def test_an_old_disk_comes_back(writes: Writes, who: str) -> None:
     wiki = Wiki(writes)
     wiki.do(acts.OldDisk(at_s=0, node=who, returns_s=4.0, noticed=True))
     wiki.group.run(5.0)
     wiki.ends_whole()
+
+
+def test_a_confirmed_note_that_an_old_disk_forgot_is_kept_although_it_looks_unconfirmed() -> None:
+    wiki = Wiki("consistent", nodes=2)
+    wiki.clients.every_s = None
+    wiki.group.run(1.0)
+    wiki.do(acts.OldDisk(at_s=0, node="writer", returns_s=0.2), acts.Write(at_s=0))
+    wiki.group.run(0.15)
+    wiki.do(acts.PowerOff(at_s=0, node="second"))
+    assert wiki.answering(VOTED_OUT_S)
+    wiki.ends()
 
 
 def test_an_old_disk_that_went_on_alone_does_not_beat_what_was_confirmed() -> None:
@@ -317,12 +369,14 @@ def test_an_old_disk_that_went_on_alone_does_not_beat_what_was_confirmed() -> No
     wiki.ends_whole()
 
 
-@pytest.mark.parametrize("number", range(1, 7))
+@pytest.mark.parametrize("number", range(0, 40, 10))
 def test_random_faults(number: int) -> None:
     outcome = run_seed(Seed(number))
     assert not outcome.failed, outcome.report
     assert outcome.notes
 
 
-def test_a_seed_goes_the_same_way_again() -> None:
-    assert run_seed(Seed(7)) == run_seed(Seed(7))
+def test_a_seed_of_the_hunt_goes_the_same_way_again_from_its_file() -> None:
+    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
+        _, hunted = pool.map(fork_seed, (Seed(6), Seed(7)))
+    assert hunted.trace == run_scenario(read_scenario(write_scenario(compose(7))), 1).trace

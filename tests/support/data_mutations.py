@@ -78,7 +78,14 @@ def only_a_seat_that_lags_can_run_the_program(seed: int) -> None:
 
 def a_writer_is_cut_off_and_given_up_at_once(seed: int) -> None:
     wiki = Wiki(
-        "consistent", config=HASTY | {"keeping.lease_s": 5.0, "keeping.bound_s": 5.2, "keeping.start_bound_s": 5.5, "keeping.vote_s": 10.0}
+        "consistent",
+        config=HASTY
+        | {
+            "keeping.lease_s": 5.0,
+            "keeping.bound_s": 5.2,
+            "keeping.start_bound_s": 5.5,
+            "keeping.vote_s": 10.0,
+        },
     )
     then_peace(wiki, 8.0, acts.CutInTwo(at_s=0, side=("writer",)))
 

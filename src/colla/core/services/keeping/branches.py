@@ -88,7 +88,7 @@ def weightiest(promises: Mapping[NodeId, Standing], me: NodeId) -> NodeId:
 
 
 def loss(line: Line, truth: Line) -> Loss | None:
-    """What is lost when `line` gives way; None for an ancestor, and for a tail that nobody can have been told of."""
+    """What is lost when `line` gives way; None for an ancestor."""
     lost = beyond(line, truth)
     if not lost:
         return None
@@ -99,5 +99,6 @@ def loss(line: Line, truth: Line) -> Loss | None:
         return Loss("it is too old to tell whether the others have all of it", 0, not consistent)
     related = any(one.ballot == other.ballot for one in line for other in truth)
     if consistent and related and not answers and all(one.consistent for one in truth):
-        return None
+        # Only if an old disk has voted can somebody have been told; but here nobody knows whether one has.
+        return Loss("its last writes were not confirmed when another computer went on", 0, False)
     return Loss("it was written apart from the computers that went on", answers, bool(answers) or not related)

@@ -181,7 +181,7 @@ class Seat:
                 most[one.node] = Mark(one.node, max(known.accepted, one.accepted), kept)
         self.cell = replace(self.cell, marks=tuple(most.values()))
 
-    def note(self, beat: PenBeat, now: Instant) -> None:
+    def note(self, beat: PenBeat, now: Instant, *, at_once: bool = False) -> None:
         """Keep what a beat of the accepted ballot counts. It reaches the disk now and then; at once if the first answer left."""
         charter, reign, ballot = self.cell.charter, beat.reign, beat.reign.ballot
         known = self._line_of(ballot)
@@ -194,7 +194,8 @@ class Seat:
             )
         lines = tuple((*line[:-1], reign) if line is known else line for line in self.cell.lines)
         self.cell = replace(self.cell, lines=lines)
-        if (reign.answers and not known[-1].answers) or now.boot_s - self._stored_s >= self._config.note_s:
+        first = reign.answers and not known[-1].answers
+        if at_once or first or now.boot_s - self._stored_s >= self._config.note_s:
             self.store(self.cell, now)
 
     def standing(self, awake_s: float, now: Instant) -> Standing:
@@ -267,6 +268,8 @@ class Seat:
     def follow(self, unwilling: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant) -> None:
         """Do the next thing that the last beat asks for, and echo it. `unwilling` says why not so many bytes are kept here."""
         beat, me = self._beat, self._setting.me
+        if beat is None:
+            self._retire(now)
         if beat is None or not self._accept(beat, now):
             return
         ballot, charter = beat.reign.ballot, self.cell.charter
@@ -298,6 +301,15 @@ class Seat:
         if echo != self._echoed and self.durable.promised == ballot:
             self._echoed = echo
             self._setting.outbox.send(ballot.node, echo, unbarriered=True)
+
+    def _retire(self, now: Instant) -> None:
+        """No beat comes to a seat that is needed no more: what it had left to do when it was interrupted, it does by itself."""
+        charter = self.cell.charter
+        if charter is None or self._setting.me in (*charter.keeping, self.cell.promised.node):
+            return
+        truth = self._line_of(charter.ballot)
+        if truth and self.fenced and not (self.busy or self.trouble(now)) and self.give_way(truth, now):
+            self._open(charter.ballot, False, False, now)
 
     def _accept(self, beat: PenBeat, now: Instant) -> bool:
         """Take the beat's charter, if it is news. False while that cannot be judged, or if this seat's state should stay."""

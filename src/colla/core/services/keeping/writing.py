@@ -67,6 +67,8 @@ class Writing:
         """What was written when the charter was given out."""
         self._peers: dict[NodeId, Peer] = {}
         self._fed: tuple[NodeId, ...] = ()
+        self._along: list[NodeId] = []
+        """Who kept up when the last answer left."""
         self._woke = (NEVER, NEVER)
         """When this computer last came back from standing still, and until when it waits for news because of that."""
         self._invited: NodeId | None = None
@@ -122,12 +124,17 @@ class Writing:
                 peer.owed, peer.behind_s = self.number, now.boot_s
 
     def answered(self, answers: int, now: Instant) -> bool:
-        """Returns whether these are the first answers of the reign, of which the seats should know at once."""
-        first = not self._reign.answers
-        if first:
-            self.hurry(now)
+        """Returns whether these are the first answers of the reign, or the first since a seat fell behind. Disks should know of
+        those at once: they decide whether a person is told, should this state become a branch.
+        """
+        along = [node for node in self._fed if self.is_warm(node, now)]
+        first = not self._reign.answers or any(node not in along for node in self._along)
+        self._along = along
         answers = min(self._reign.answers + answers, COUNT_MAX)
         self._reign = replace(self._reign, answers=answers, answered=max(0, self.confirmed))
+        if first:
+            self.hurry(now)
+            self._seat.note(self._news(now), now, at_once=True)
         return first
 
     # What it does.
@@ -199,7 +206,7 @@ class Writing:
     def lay(self, now: Instant) -> None:
         """Tell the seats that the door is closed for good."""
         self._seat.laid(self.ballot)
-        self._seat.note(self._news(now), now)
+        self._seat.note(self._news(now), now, at_once=True)
         for node in filter(self._is_here, self._peers):
             self._setting.outbox.send(node, PenLaid(self._seat.service, self.ballot), unbarriered=True)
 
