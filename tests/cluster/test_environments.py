@@ -101,3 +101,22 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Compute
     await eventually(
         lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the container is removed"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+@pytest.mark.parametrize("attic", ["container"], indirect=True)
+async def test_a_folder_with_a_dockerfile_is_built(tmp_path: Path, podman: None, attic: Computer) -> None:
+    recipe = 'FROM scratch\nADD root.tar /\nCOPY index.html /www/\nVOLUME /notes\nCMD ["/bin/sh", "-uc", "echo $TITLE; /bin/busybox httpd -f -h /www"]'
+    files = {"Dockerfile": recipe.encode(), "root.tar": oci.layer({}), "index.html": b"built"}
+    folder = str(oci.write_folder(tmp_path / "shop", files))
+    with pytest.raises(AssertionError, match="does not start: the variable TITLE is not set"):
+        await asyncio.to_thread(deploy, attic.home, folder)
+    await asyncio.to_thread(deploy, attic.home, folder, "--env", "TITLE=x")
+    assert await page(attic, "shop") == (200, "built")
+    assert (await attic.ask(lambda client: client.service("shop"))).specification.keeps.folders == ("/notes",)
+    await attic.ask(lambda client: client.deactivate("shop"))
+    await eventually(
+        lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the container is removed"
+    )

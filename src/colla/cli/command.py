@@ -30,7 +30,7 @@ import typer
 from colla.cli.output import Output
 from colla.client import home as folders
 from colla.client.client import Client
-from colla.client.types import ServiceReport
+from colla.client.types import FailureReport, RoomRequest, ServiceReport, WhyLineReport, WhyReport
 from colla.model.errors import CollaError
 
 OK, FAILED, WRONG_USE, NOT_RUNNING, NOT_THERE, TOO_LATE, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
@@ -290,6 +290,90 @@ async def until(
         await asyncio.sleep(interval_s)
 
 
+LOOK_S = 0.25
+REFUSED_S, UNATTACHED_S = 3.0, 15.0
+"""For so long all computers must refuse before that is believed; an environment may take longer to start."""
+BACKING_OFF_S = 65.0
+"""A failure so long ago may still be why nothing runs."""
+FOR_NOW = (
+    "failed",
+    "backing_off",
+    "no_answer",
+    "not_ready",
+    "unknown_service",
+    "old_version",
+    "already_here",
+)
+
+
+class Lookout:
+    """Looks for what makes it vain to wait for the version in `report`, which was asked for just now."""
+
+    def __init__(self, client: Client, report: ServiceReport) -> None:
+        self._client, self._report = client, report
+        self._began_s = self._looked_s = self._hoped_s = time.monotonic()
+        self.served = False
+
+    async def look(self) -> None:
+        """Raises `CollaError`: `does_not_start`, `no_room`."""
+        if time.monotonic() - self._looked_s < LOOK_S:
+            return
+        try:
+            why = await self._client.why(self._report.name)
+        except CollaError as error:
+            if error.code not in ("no_master", "timeout", "not_found"):
+                raise
+            return
+        now = self._looked_s = time.monotonic()
+        version, refusing = (
+            self._report.version,
+            [line.node for line in why.lines if line.verdict == "refused"],
+        )
+        since_s = (
+            now - self._began_s + (BACKING_OFF_S if refusing and version not in why.serving else REFUSED_S)
+        )
+        failures = [one for one in why.failures if one.version == version and one.age_s <= since_s]
+        # Environments speak in sentences. What the node says by itself, of files or keys that did not come, may pass.
+        ended = [one for one in failures if one.lines or one.ending[:1].isupper()]
+        for one in ended:
+            if not one.local:
+                raise self._does_not_start(one, why)
+        failed = {one.node for one in failures if one in ended or one.node in refusing}
+        others = [line for line in why.lines if line.node not in failed]
+        if version in why.serving or any(_gives_hope(line, bool(failed)) for line in others):
+            self._hoped_s = now
+        elif (ended and not others) or (failed and now - self._hoped_s >= REFUSED_S):
+            raise self._does_not_start((ended or failures)[0], why)
+        elif now - self._hoped_s >= REFUSED_S:
+            await self._check_room(why, now - self._hoped_s)
+
+    async def _check_room(self, why: WhyReport, refused_s: float) -> None:
+        from colla.client.causes import no_room
+
+        await self._client.check_room(RoomRequest(self._report.specification))
+        # What a master knows of free room may be old.
+        said = " ".join(line.reason for line in why.lines)
+        if refused_s >= UNATTACHED_S or not any(word in said for word in ("free", "allows", "attached")):
+            raise no_room(self._report.specification, [(line.node, line.reason) for line in why.lines])
+
+    def _does_not_start(self, failure: FailureReport, why: WhyReport) -> CollaError:
+        what = "started, and then failed" if self.served else "does not start"
+        older = [version for version in why.serving if version != failure.version]
+        goes_on = f"; version {max(older)} goes on" if older else ""
+        cause = failure.cause.rstrip(".")
+        cause = cause[0].lower() + cause[1:] if cause.startswith(("It", "Th")) else cause
+        first = f"{self._report.name}: version {failure.version} {what}: {cause}{goes_on}."
+        lines = (first, f"On {failure.node}: {failure.ending}", *(f"  | {line}" for line in failure.lines))
+        return CollaError("does_not_start", "\n".join(lines), failure.hint)
+
+
+def _gives_hope(line: WhyLineReport, failed_elsewhere: bool) -> bool:
+    if failed_elsewhere:
+        # Only who tries right now: an older version makes no room for one that was seen to fail.
+        return line.verdict == "chosen" or line.reason.startswith(("preparing", "starting"))
+    return line.reason.startswith(FOR_NOW) if line.verdict == "refused" else line.verdict != "unfit"
+
+
 async def wait_for_replicas(
     client: Client,
     name: str,
@@ -297,10 +381,11 @@ async def wait_for_replicas(
     timeout_s: float,
     show: Callable[[int], None],
     old: set[str],
+    lookout: Lookout,
 ) -> ServiceReport:
     """Wait until `wanted` replicas answer, none of them in `old`, or until no more seem to come.
 
-    Returns the last report, with fewer replicas when the time is over or nothing changed for `SETTLED_S`.
+    Returns the last report, with fewer replicas when the time is over or nothing changed for `SETTLED_S`. Raises as `Lookout.look`.
     """
     changed_s = time.monotonic()
     seen: tuple[str, ...] = ()
@@ -315,7 +400,11 @@ async def wait_for_replicas(
             return False
         return len(replicas) >= wanted or (bool(replicas) and time.monotonic() - changed_s > SETTLED_S)
 
-    return await until(lambda: client.service(name), good, timeout_s)
+    async def ask() -> ServiceReport:
+        await lookout.look()
+        return await client.service(name)
+
+    return await until(ask, good, timeout_s)
 
 
 async def wait_for_end(pid: int, timeout_s: float) -> bool:

@@ -12,6 +12,7 @@ from colla.cli.command import (
     SERVICES_PANEL,
     WAIT_S,
     Here,
+    Lookout,
     TimeoutOption,
     command,
     commands,
@@ -218,6 +219,7 @@ async def _report(
                     f"{text}; {running} of {report.replicas_wanted} copies have it"
                 ),
                 old,
+                Lookout(client, report),
             )
         if old.intersection(each.replica for each in report.locations) or not report.locations:
             here.out.warn(

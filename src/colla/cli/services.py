@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections.abc import Mapping
@@ -13,9 +14,11 @@ import msgspec
 import typer
 
 from colla.cli.command import (
+    LOOK_S,
     SERVICES_PANEL,
     WAIT_S,
     Here,
+    Lookout,
     ServiceArgument,
     TimeoutOption,
     VerboseOption,
@@ -29,6 +32,7 @@ from colla.cli.output import (
     Progress,
     copies_text,
     count_text,
+    duration_text,
     list_text,
     parse_pairs,
     parse_size,
@@ -40,6 +44,7 @@ from colla.client.client import Client
 from colla.client.types import (
     DeployRequest,
     PutAnswer,
+    RoomRequest,
     ServiceReport,
     WhyLineReport,
     WhyReport,
@@ -52,6 +57,9 @@ if TYPE_CHECKING:
     from colla.client.compose.reading import Circumstances
     from colla.client.deploying import DeployPlan, Said
 
+WATCH_S = 1.0
+"""Many a program opens its port first, and fails a moment later."""
+VISIT_S = 3.0
 REASON_WORDS = {
     "1 replicas": "1 copy",
     "replicas": "copies",
@@ -104,6 +112,12 @@ InternetOption = Annotated[
         "--internet/--no-internet", help="It reaches the Internet, and runs only where owners allow that."
     ),
 ]
+WatchOption = Annotated[
+    float,
+    typer.Option(
+        "--watch", min=0.0, help="So many seconds a program has to go on before it counts as started."
+    ),
+]
 DeployedArgument = Annotated[
     Path,
     typer.Argument(help="The folder of the service, a .wasm module, an image archive, or a Compose file."),
@@ -140,6 +154,7 @@ async def deploy(
     ] = None,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
+    watch: WatchOption = WATCH_S,
 ) -> None:
     """Deploy a folder: create the service, or change the one of this name that is yours, and activate it.
 
@@ -168,11 +183,11 @@ async def deploy(
         memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
     )
-    await _deploy_path(here, path, said, values, timeout if wait and not inactive else None)
+    await _deploy_path(here, path, said, values, timeout if wait and not inactive else None, watch)
 
 
 async def _deploy_path(
-    here: Here, path: Path, said: Said, values: dict[str, str], wait_s: float | None
+    here: Here, path: Path, said: Said, values: dict[str, str], wait_s: float | None, watch_s: float
 ) -> None:
     from colla.client.compose import find_compose
     from colla.client.deploying import plan_deploy
@@ -182,13 +197,13 @@ async def _deploy_path(
         from colla.client.compose.reading import Circumstances
 
         known = Circumstances(msgspec.structs.replace(said, env=said.env | values), secret=tuple(values))
-        await deploy_compose(here, file, known, wait_s)
+        await deploy_compose(here, file, known, wait_s, watch_s)
         return
     plan = plan_deploy(path, said)
     for text in plan.warnings:
         here.out.warn(text)
     async with here.client() as client:
-        await _deploy(here, client, plan, wait_s, values)
+        await _deploy(here, client, plan, wait_s, values, watch_s)
 
 
 async def _deploy(
@@ -197,6 +212,7 @@ async def _deploy(
     plan: DeployPlan,
     wait_s: float | None,
     secrets: Mapping[str, str] = NO_SECRETS,
+    watch_s: float = WATCH_S,
 ) -> None:
     from colla.client.deploying import prepared
 
@@ -206,6 +222,10 @@ async def _deploy(
         before = await _existing(client, plan.specification.name)
         if plan.proposal and not (before and before.specification.keeps):
             out.warn(plan.proposal)
+        if before is not None:
+            await _warn_of_unkept(here, client, before)
+        if wait_s is not None:
+            await client.check_room(RoomRequest(plan.specification))
         # Building and unpacking take a while, and nobody else waits for this loop.
 
         def tell(text: str) -> None:
@@ -215,6 +235,8 @@ async def _deploy(
             if ready.note:
                 out.note(ready.note)
             plan = plan.keeping(ready.volumes)
+            if wait_s is not None:
+                await client.check_room(RoomRequest(plan.specification, ready.size_bytes()))
             stored = await client.put(ready.folder)
         progress.update(f"{plan.specification.name}: telling the group")
         held = before.replicas_wanted if before is not None else None
@@ -227,7 +249,14 @@ async def _deploy(
         if wait_s is not None:
             changed = before is not None and report.version != before.version
             old = {each.replica for each in before.locations} if before is not None and changed else set()
-            report = await _wait(here, client, report, progress, wait_s, old)
+            # Unless a time is said, as long as its first start may take.
+            wait_s += report.specification.start_s(report.object_bytes) if wait_s == WAIT_S else 0.0
+            try:
+                report = await _wait(here, client, report, progress, wait_s, old, watch_s)
+            except CollaError as error:
+                if before is None or not old or error.code not in ("does_not_start", "no_room"):
+                    raise
+                raise await _gone_back(client, before, error) from None
     if out.json:
         out.answer(report)
         return
@@ -236,14 +265,14 @@ async def _deploy(
     _say_deployed(here, written, stored, report, None if wait_s is None else time.monotonic() - began)
 
 
-async def deploy_compose(here: Here, path: Path, known: Circumstances, wait_s: float | None) -> None:
+async def deploy_compose(
+    here: Here, path: Path, known: Circumstances, wait_s: float | None, watch_s: float = WATCH_S
+) -> None:
     """Deploy a Compose file as one household."""
     from colla.cli.compose import composed
 
     async with here.client() as client, composed(here, client, path, known) as (plan, secrets):
-        # Unless a time is said, as long as its first start may take.
-        wait_s = plan.specification.health.start_period_s if wait_s == WAIT_S else wait_s
-        await _deploy(here, client, plan, wait_s, secrets)
+        await _deploy(here, client, plan, wait_s, secrets, watch_s)
 
 
 async def _tell_group(client: Client, request: DeployRequest, secrets: Mapping[str, str]) -> WrittenAnswer:
@@ -302,7 +331,13 @@ def _places(report: ServiceReport) -> str:
 
 
 async def _wait(
-    here: Here, client: Client, report: ServiceReport, progress: Progress, wait_s: float, old: set[str]
+    here: Here,
+    client: Client,
+    report: ServiceReport,
+    progress: Progress,
+    wait_s: float,
+    old: set[str],
+    watch_s: float = 0.0,
 ) -> ServiceReport:
     """Wait for the replicas; say what is missing when fewer than wanted can run."""
 
@@ -314,14 +349,18 @@ async def _wait(
         progress.update(f"{report.name}: {running} of {copies_text(wanted)} answering")
 
     show(0)
-    found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old)
-    running = len(found.locations)
+    lookout = Lookout(client, report)
+    found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old, lookout)
+    running = sum(each.replica not in old for each in found.locations)
     if running == 0:
         raise CollaError(
             "timeout",
-            f"No copy of {report.name} answers after {wait_s:.0f} s.",
+            f"No {'new ' * bool(old)}copy of {report.name} answers after {wait_s:.0f} s.",
             f"`colla why {report.name}` and `colla logs {report.name}` say why. The group goes on trying.",
         )
+    if watch_s and report.specification.environment != "static":
+        progress.update(f"{report.name}: it answers; seeing whether it goes on")
+        await _watch(here, client, found, lookout, watch_s)
     if wanted < report.replicas_wanted:
         here.out.note("One copy for now; more start by themselves when other computers have joined.")
     elif running < wanted:
@@ -330,6 +369,70 @@ async def _wait(
             f"`colla why {report.name}` says what is missing; the group goes on trying."
         )
     return found
+
+
+async def _watch(here: Here, client: Client, report: ServiceReport, lookout: Lookout, watch_s: float) -> None:
+    """Be its first visitor, and stay for a while. Raises as `Lookout.look`."""
+    from colla.client.causes import cause_of
+
+    until_s, lookout.served, specification = time.monotonic() + watch_s, True, report.specification
+    has_pages = not specification.raw and (specification.ports or not specification.programs)
+    fails = has_pages and await _first_page_fails(report.url)
+    while True:
+        await asyncio.sleep(LOOK_S)
+        await lookout.look()
+        if time.monotonic() >= until_s:
+            break
+    if fails:
+        written = [line.text async for line in client.logs(report.name) if line.number]
+        cause = cause_of("", written, specification)
+        here.out.warn(f"{report.name} runs, but its first page fails. {cause.text} {cause.hint}")
+        for line in cause.lines:
+            here.out.note(f"  | {line}")
+    await _warn_of_unkept(here, client, report)
+
+
+async def _first_page_fails(url: str) -> bool:
+    """Whether the program answers with an error of its own, or breaks off. Who is slow has not failed."""
+    host = url.split("/")[2]
+    try:
+        async with asyncio.timeout(VISIT_S):
+            reader, writer = await asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
+            try:
+                writer.write(f"GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
+                return (await reader.readline()).split()[1:2] in ([b"500"], [b"502"])
+            finally:
+                writer.close()
+    except OSError:
+        return False
+
+
+async def _warn_of_unkept(here: Here, client: Client, report: ServiceReport) -> None:
+    if report.specification.environment == "process" and report.locations:
+        from colla.client.causes import unkept_text
+
+        if files := next((one.unkept for one in await client.stats(report.name) if one.unkept), ()):
+            here.out.warn(unkept_text(report.name, files))
+
+
+async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -> CollaError:
+    """Where the version before had to stop for one that failed, bring it back; the error, with what goes on."""
+    first, *more = error.message.split("\n")
+    if first.endswith(" goes on."):
+        more.append(
+            f"A copy that is lost now is not replaced; `colla rollback {before.name}` goes back for good."
+        )
+        return CollaError(error.code, "\n".join([first, *more]), error.hint)
+    request = DeployRequest(before.specification, before.object, before.object_bytes, before.replicas_wanted)
+    try:
+        await client.deploy(request)
+    except CollaError as refusal:
+        fate = f"could not be brought back: {refusal}"
+    else:
+        fate = f"goes on (it is started again, as version {(await client.service(before.name)).version})."
+    return CollaError(
+        error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {fate}", *more]), error.hint
+    )
 
 
 async def services(here: Here) -> None:
@@ -512,6 +615,8 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
     """Explain why the copies run where they run and what is missing; with --verbose, what happened."""
     async with here.client() as client:
         report = await client.why(name)
+        if report.serving:
+            await _warn_of_unkept(here, client, await client.service(name))
     if here.out.json:
         here.out.answer(report)
     elif here.out.plain(verbose):
@@ -520,6 +625,20 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
         _show_why(here, report)
     for line in () if here.out.json else report.data:
         here.out.say(f"{line[0].upper()}{line[1:]}.")
+    if not here.out.json:
+        _show_failures(here, report)
+
+
+def _show_failures(here: Here, report: WhyReport) -> None:
+    """The first of each cause."""
+    first = {(one.version, one.cause): one for one in reversed(report.failures)}
+    for one in reversed(first.values()):
+        here.out.note(
+            f"Version {one.version} failed on {one.node} {duration_text(one.age_s)} ago. {one.ending}"
+        )
+        for line in one.lines:
+            here.out.note(f"  | {line}")
+        here.out.note(f"{one.cause} {one.hint}")
 
 
 def _show_why_plainly(here: Here, report: WhyReport) -> None:

@@ -239,6 +239,10 @@ class Client:
         """Why the replicas of the service run where they run."""
         return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport)
 
+    async def check_room(self, request: types.RoomRequest) -> None:
+        """Raises `CollaError("no_room")`, with each computer's reason, if none that is here would take the service."""
+        await self._call("POST", "room", types.Done, request)
+
     async def what_if(self, computer: str) -> tuple[types.ForecastReport, ...]:
         """What would become of the services on a computer if it died now."""
         return await self._call("GET", f"nodes/{_quoted(computer)}/what-if", tuple[types.ForecastReport, ...])

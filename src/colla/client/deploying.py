@@ -148,6 +148,14 @@ class Staged(msgspec.Struct, frozen=True):
     note: str = ""
     volumes: tuple[str, ...] = ()
 
+    def size_bytes(self) -> int:
+        """What its files take together."""
+        size = 0
+        for directory, folders, names in os.walk(self.folder):
+            folders[:] = [name for name in folders if name not in NOT_TAKEN]
+            size += sum(Path(directory, name).lstat().st_size for name in names)
+        return size
+
 
 @contextmanager
 def staged(

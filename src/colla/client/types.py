@@ -203,6 +203,29 @@ class WhyLineReport(msgspec.Struct, frozen=True):
     score: float
 
 
+class FailureReport(msgspec.Struct, frozen=True):
+    """A replica that failed `age_s` ago: its `ending` as its computer saw it, the `cause`, and what to do.
+
+    `lines` are the last that it wrote, for who may read its logs. `local`: another computer may do better.
+    """
+
+    node: str
+    version: int
+    age_s: float
+    ending: str
+    cause: str
+    hint: str
+    lines: tuple[str, ...] = ()
+    local: bool = False
+
+
+class RoomRequest(msgspec.Struct, frozen=True):
+    """Would a computer take this service, with so many bytes of files?"""
+
+    specification: Specification
+    object_bytes: int = 0
+
+
 class WhyReport(msgspec.Struct, frozen=True):
     """Why replicas run where they run, and what is missing."""
 
@@ -215,6 +238,10 @@ class WhyReport(msgspec.Struct, frozen=True):
     history: tuple[str, ...]
     data: tuple[str, ...] = ()
     """Of a service that keeps data: why nobody can write, and what its owner should know."""
+    failures: tuple[FailureReport, ...] = ()
+    """On each computer the first and the last of the version that failed there last; the oldest first."""
+    serving: tuple[int, ...] = ()
+    """The version of each replica that answers."""
 
 
 class ForecastReport(msgspec.Struct, frozen=True):
@@ -280,6 +307,8 @@ class ReplicaStatsReport(msgspec.Struct, frozen=True):
     cpu_s: float | None
     memory_bytes: int | None
     processes: int | None
+    unkept: tuple[str, ...] = ()
+    """Some of the files that it has written and that are lost with it."""
 
 
 class DeployRequest(msgspec.Struct, frozen=True):

@@ -318,6 +318,29 @@ CODE: Final = re.compile(rb"-?\d{1,3}")
 LAUNCH_ERRORS: Final = "launch.err"
 
 
+UNKEPT_SHOWN, UNKEPT_LOOKED_AT_MAX = 3, 2000
+PASSING: Final = re.compile(r"(?i)cache|/\.npm|\.(log|lock|pid|pyc)$|machine_id")
+LASTING: Final = re.compile(r"~/.*|.*\.(db3?|sqlite3?)")
+
+
+def _unkept(scratch: Path) -> tuple[str, ...]:
+    """What has grown in a scratch folder: all in its home but caches, and databases anywhere. No link is followed."""
+    found, left = [], UNKEPT_LOOKED_AT_MAX
+    with suppress(OSError, RecursionError):  # It has ended meanwhile, or hides what it has.
+        for folder, folders, names, fd in os.fwalk(scratch):
+            shown = re.sub("^/home", "~", folder.removeprefix(str(scratch)))
+            folders[:] = [name for name in sorted(folders) if not PASSING.search(f"/{name}")]
+            for name in sorted(names)[:left]:
+                path = f"{shown}/{name}"[:200]
+                lasts = path.isprintable() and LASTING.fullmatch(path) and not PASSING.search(path)
+                if lasts and os.lstat(name, dir_fd=fd).st_size:
+                    found.append(path)
+            left -= 1 + len(names)
+            if left <= 0:
+                break
+    return tuple(found[:UNKEPT_SHOWN])
+
+
 class Handle(msgspec.Struct, frozen=True, kw_only=True):
     """What finds a replica again: the outer process and the bridge (the same one without a sandbox)."""
 
@@ -541,7 +564,11 @@ class ProcessReplica:
                     resident += process.memory_info().rss
             cpu, memory = (seconds if cpu is None else cpu), (resident if memory is None else memory)
         return ReplicaStats(
-            replica=self._spec.replica, cpu_seconds=cpu, memory_bytes=memory, processes=len(below)
+            replica=self._spec.replica,
+            cpu_seconds=cpu,
+            memory_bytes=memory,
+            processes=len(below),
+            unkept=_unkept(self._place.scratch),
         )
 
 

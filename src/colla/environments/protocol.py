@@ -320,6 +320,8 @@ class ReplicaStats(OfReplica, frozen=True, kw_only=True):
     cpu_seconds: float | None = None
     memory_bytes: int | None = None
     processes: int | None = None
+    unkept: tuple[str, ...] = ()
+    """A few files that it has written as if they should last, and that end with it; as its program names them."""
 
 
 class LogLine(Wire, frozen=True, kw_only=True):

@@ -26,6 +26,8 @@ CPUS_MAX = 65_536.0
 BYTES_MAX = 2**60
 PROCESSES_MAX = 2**22
 """Beyond these no computer can run it; small enough that a group's sums fit where they must."""
+UNPACKED_BYTES_PER_S = 200_000
+"""Wheels are installed and compiled, images loaded, at least so fast."""
 OUTGOING_USE = "network:internet"
 """What a service names in `uses` to reach the Internet."""
 SERVICES_USED_MAX = 16
@@ -282,6 +284,10 @@ class Specification(msgspec.Struct, frozen=True):
     """The ways into its `programs`. The first that is not UDP is where the service's name leads, and what `health` looks at."""
     home: _Origin | None = None
     """The one address at which its program believes itself: gateways translate between it and the one that was asked for."""
+
+    def start_s(self, object_bytes: int) -> float:
+        """How long a small computer may take to unpack so much and to start it."""
+        return self.health.start_period_s + object_bytes / UNPACKED_BYTES_PER_S
 
     @property
     def services_used(self) -> tuple[str, ...]:

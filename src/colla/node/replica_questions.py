@@ -1,4 +1,4 @@
-"""Questions to the computers that run replicas: what those write, what they use, and commands beside them.
+"""Questions to the computers that run replicas: what those write, what they use, how they failed, commands beside them; and what room is left, which any member may know.
 
 A question travels on a stream of its own to a node that runs a replica of the service, and is answered in lines of
 JSON; the answers of several are merged here. Who may change a service (its owner, an administrator) may ask; commands
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -21,22 +21,25 @@ import msgspec
 from colla.client.types import ExecOutputReport, LogLineReport, ReplicaStatsReport
 from colla.core.node import Core
 from colla.core.services.catalogue import may_change
+from colla.core.services.messages import Capacity
 from colla.core.talk.happenings import TraceCommand
 from colla.environments.protocol import ExecRequest, LogLine
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.node.links import LinkError, Links, LinkStream
-from colla.node.replicas import Replicas
+from colla.node.replicas import Ending, Replicas
 
 QUESTION_STREAM: Final = "question"
 QUESTION_BYTES_MAX: Final = 64 << 10
 LINE_BYTES_MAX: Final = 256 << 10
 LINES_MAX: Final = 1000
 """Lines of the past that one computer tells."""
-ANSWERS_MAX: Final = {"logs": 16, "stats": 16, "exec": 8}
+ANSWERS_MAX: Final = {"logs": 16, "stats": 16, "exec": 8, "endings": 16, "room": 16}
 """Questions of others that a node answers at the same time."""
 ANSWER_S: Final = 5.0
 """How long a computer has to begin, and to tell its past."""
+BRIEF_S: Final = 2.0
+"""How long a computer has for what it knows by heart."""
 QUEUE_LINES: Final = 256
 """Lines that wait for a reader, before the streams wait."""
 LOOK_AGAIN_S: Final = 2.0
@@ -47,7 +50,7 @@ class Question(msgspec.Struct, frozen=True, omit_defaults=True):
     """What is asked of one computer about its replicas of a service."""
 
     service: ServiceId
-    what: Literal["logs", "stats", "exec"]
+    what: Literal["logs", "stats", "exec", "endings", "room"]
     lines: int = 0
     follow: bool = False
     command: tuple[str, ...] = ()
@@ -63,6 +66,8 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     output: ExecOutputReport | None = None
     live: bool = False
     problem: str = ""
+    ending: Ending | None = None
+    room: Capacity | None = None
 
 
 class ReplicaQuestions:
@@ -83,14 +88,27 @@ class ReplicaQuestions:
 
     # -- asking ---------------------------------------------------------------------------------------------
 
-    async def logs(self, service: ServiceId, lines: int, *, follow: bool) -> AsyncIterator[LogLineReport]:
-        """The newest lines of all replicas in the order of their times, then with `follow` those to come."""
+    async def logs(
+        self,
+        service: ServiceId,
+        lines: int,
+        *,
+        follow: bool,
+        unready: Sequence[NodeId] = (),
+        failed: Sequence[NodeId] = (),
+    ) -> AsyncIterator[LogLineReport]:
+        """The newest lines of all replicas in the order of their times, then with `follow` those to come.
+
+        Also of those that start on `unready`, and the last lines of those that have `failed` there.
+        """
         queue: asyncio.Queue[tuple[NodeId, Line | None]] = asyncio.Queue(QUEUE_LINES)
         question = Question(service, "logs", min(lines, LINES_MAX), follow)
         asked: dict[NodeId, asyncio.Task[None]] = {}
         try:
-            self._ask_new(question, asked, queue)
+            self._ask_new(question, asked, queue, unready)
             past = await self._past(asked, queue)
+            for node, endings in (await self.endings(service, failed)).items():
+                past += [line for one in endings for line in _last_lines(self._core().node_name(node), one)]
             for told in sorted(past, key=lambda told: told.at_s)[max(0, len(past) - lines) :]:
                 yield told
             while follow:
@@ -105,6 +123,26 @@ class ReplicaQuestions:
             for reading in asked.values():
                 reading.cancel()
             await asyncio.gather(*asked.values(), return_exceptions=True)
+
+    async def endings(self, service: ServiceId, nodes: Sequence[NodeId]) -> dict[NodeId, list[Ending]]:
+        """How its replicas failed on these computers; nothing of those that do not say."""
+        answers = await asyncio.gather(*(self._briefly(node, Question(service, "endings")) for node in nodes))
+        return {
+            node: [line.ending for line in lines if line.ending]
+            for node, lines in zip(nodes, answers, strict=True)
+        }
+
+    async def room(self, service: ServiceId, node: NodeId) -> Capacity | None:
+        """What a new version of the service would find on that computer; None if it does not say."""
+        return next((line.room for line in await self._briefly(node, Question(service, "room"))), None)
+
+    async def _briefly(self, node: NodeId, question: Question) -> list[Line]:
+        lines: list[Line] = []
+        with contextlib.suppress(TimeoutError, CollaError):
+            async with asyncio.timeout(BRIEF_S):
+                async for line in self._answer_of(node, question):
+                    lines = [*lines[:1], line]
+        return lines
 
     async def stats(self, service: ServiceId) -> tuple[ReplicaStatsReport, ...]:
         """What each replica uses now; those whose computer does not say are left out."""
@@ -163,8 +201,9 @@ class ReplicaQuestions:
         question: Question,
         asked: dict[NodeId, asyncio.Task[None]],
         queue: asyncio.Queue[tuple[NodeId, Line | None]],
+        more: Sequence[NodeId] = (),
     ) -> None:
-        for node in self._nodes(question.service):
+        for node in (*self._nodes(question.service), *more):
             if node not in asked:
                 asked[node] = asyncio.create_task(self._read(node, question, queue))
 
@@ -264,7 +303,10 @@ class ReplicaQuestions:
     def _refusal(self, peer: NodeId, question: Question) -> str:
         core, executes = self._core(), question.what == "exec"
         service, member = core.catalogue.service(question.service), core.membership.owner_of(peer)
-        if service is None or member is None or not may_change(core.membership, member, service.owner):
+        owns = (
+            service is not None and member is not None and may_change(core.membership, member, service.owner)
+        )
+        if not owns and (question.what != "room" or member is None):
             if executes:
                 return "Only the service's owner and administrators run commands beside its replicas."
             return (
@@ -281,6 +323,13 @@ class ReplicaQuestions:
         """About the replicas of this computer. Raises `CollaError`."""
         core = self._core()
         name = core.node_name(core.identity.node)
+        if question.what == "room":
+            yield Line(room=core.executor.room_for(question.service))
+            return
+        if question.what == "endings":
+            for ending in self._replicas.endings(question.service):
+                yield Line(ending=ending)
+            return
         found = self._replicas.of(question.service)
         able = [(replica, client) for replica, client in found if question.what in client.info.capabilities]
         if question.what == "exec" and not found:
@@ -298,7 +347,7 @@ class ReplicaQuestions:
                         yield Line(output=ExecOutputReport(name, output.text, output.code))
                 case "stats":
                     used = await client.stats(replica)
-                    figures = (used.cpu_seconds, used.memory_bytes, used.processes)
+                    figures = (used.cpu_seconds, used.memory_bytes, used.processes, used.unkept)
                     yield Line(stats=ReplicaStatsReport(name, replica.hex(), *figures))
                 case "logs":
                     kept = [line async for line in client.logs(replica)]
@@ -309,6 +358,11 @@ class ReplicaQuestions:
                         after = kept[-1].number if kept else 0
                         async for line in client.logs(replica, follow=True, after=after):
                             yield _log(name, replica, line)
+
+
+def _last_lines(name: str, ending: Ending) -> list[LogLineReport]:
+    texts = (*ending.lines, f"[colla] version {ending.version}: {ending.text}")
+    return [LogLineReport(name, ending.replica.hex(), 0, ending.at_s, "stderr", text) for text in texts]
 
 
 def _log(name: str, replica: ReplicaId, line: LogLine) -> Line:

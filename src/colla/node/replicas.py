@@ -57,6 +57,8 @@ ANSWER_WAIT_S = 0.7
 """How long a node that stops waits for an answer of an environment."""
 DAMAGED_GRACE_S = 5.0
 """The time to end for a replica whose files are damaged."""
+ENDINGS_MAX, ENDING_LINES_MAX, ENDING_LINE_CHARS_MAX = 64, 100, 400
+"""Of so many services the first and the last failure are kept, with so much of what they wrote."""
 PROGRESS_EVERY_S = 5.0
 """How often the log is told of a preparation that takes long."""
 
@@ -86,6 +88,16 @@ class Known(msgspec.Struct, frozen=True):
             return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
         except (KeyError, ValueError):
             return None
+
+
+class Ending(msgspec.Struct, frozen=True):
+    """How a replica failed here, `at_s` by this computer's calendar, and the last that it wrote."""
+
+    replica: ReplicaId
+    version: int
+    at_s: float
+    text: str
+    lines: tuple[str, ...] = ()
 
 
 class Progress:
@@ -135,6 +147,7 @@ class Replicas:
         self._clients: dict[str, EnvironmentClient] = {}
         self._keepers: dict[str, asyncio.Task[None]] = {}
         self._known: dict[ReplicaId, Known] = {}
+        self._endings: dict[ServiceId, tuple[Ending, ...]] = {}
         self._silent: dict[str, None] = {}
         """The kinds that have not told yet what they run since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
@@ -247,6 +260,7 @@ class Replicas:
             started = await client.start(spec)
         except CollaError as error:
             log.warning("replica %s of %s: %s", short(effect.replica), specification.name, error)
+            self._note_ending(effect.replica, f"It could not be started: {error}")
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, str(error))
         except OSError as error:
@@ -350,8 +364,30 @@ class Replicas:
         return [
             (replica, self._clients[known.kind])
             for replica, known in self._known.items()
-            if known.service == service and known.kind in self._clients
+            if known.service == service and known.kind in self._clients and replica in self._endpoints
         ]
+
+    def endings(self, service: ServiceId) -> tuple[Ending, ...]:
+        """The first and the last failure of the version of the service that failed here last."""
+        return self._endings.get(service, ())
+
+    def _note_ending(self, replica: ReplicaId, text: str, written: tuple[str, ...] = ()) -> None:
+        if (known := self._known.get(replica)) is None:
+            return
+        first = [one for one in self._endings.pop(known.service, ())[:1] if one.version == known.version]
+        lines = tuple(line[:ENDING_LINE_CHARS_MAX] for line in written[-ENDING_LINES_MAX:])
+        self._endings[known.service] = (*first, Ending(replica, known.version, time.time(), text, lines))
+        if len(self._endings) > ENDINGS_MAX:
+            del self._endings[next(iter(self._endings))]
+
+    async def _note_exit(self, replica: ReplicaId, exit_: protocol.Exit) -> None:
+        written, client = exit_.last_lines, self._clients.get(self._known[replica].kind)
+        if client is not None and len(written) >= protocol.EXIT_LINES_MAX:
+            # The cause often stands above a long trace. If no more is to be had at once, the last lines have to do.
+            with contextlib.suppress(CollaError, TimeoutError):
+                async with asyncio.timeout(ANSWER_WAIT_S):
+                    written = tuple([line.text async for line in client.logs(replica)]) or written
+        self._note_ending(replica, exit_.message or exit_.reason, written)
 
     def count(self, kind: str | None = None) -> int:
         """How many replicas run here, in all environments or one."""
@@ -460,6 +496,8 @@ class Replicas:
                     self._post(ReplicaUnhealthy(replica, event.message))
                 case protocol.ReplicaExited():
                     self._gone(replica)
+                    if event.exit.reason != "stopped":
+                        await self._note_exit(replica, event.exit)
                     if self._data:
                         await self._data.ended(replica)
                     self._post(ReplicaExited(replica, _why(event.exit)))
@@ -575,4 +613,4 @@ def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:
 
 def _why(exit_: protocol.Exit) -> str:
     text = exit_.message or exit_.reason
-    return f"{text}: {exit_.last_lines[-1]}" if exit_.last_lines else text
+    return f"{text.rstrip('.')}: {exit_.last_lines[-1]}" if exit_.last_lines else text

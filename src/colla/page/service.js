@@ -34,10 +34,12 @@ function Where({ service, places, why, look }) {
   const [scale, busy, error] = useAction(replicas => ask('POST', `services/${name(service.name)}/scale`, { replicas }), look)
   const wanted = service.replicas_wanted
   const lines = !why || why instanceof Error ? [] : why.lines
+  const failed = why?.failures?.findLast(one => one.version === service.version && !why.serving.includes(one.version))
   return html`<${Card} title=${words.where}>
     <${Failure} error=${error} />
     <ul class="places">${lines.map(line => html`
       <li key=${line.node} class=${line.verdict}><b>${line.node}</b><span>${words.verdicts[line.verdict] || ''}${reason(line)}</span></li>`)}</ul>
+    <${Failure} error=${failed && { message: `${failed.node}: ${failed.ending} ${failed.cause}`, hint: failed.hint }} />
     <p class="stepper">
       ${service.changeable && html`<button type="button" aria-label=${words.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
       <span>${words.wanted(wanted)}</span>

@@ -32,7 +32,10 @@ class FakeNode:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.asked: list[tuple[str, str, Any]] = []
-        self._answers: dict[tuple[str, str], list[Any]] = {("GET", "environments"): [()]}
+        self._answers: dict[tuple[str, str], list[Any]] = {
+            ("GET", "environments"): [()],
+            ("POST", "room"): [types.Done()],
+        }
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
 

@@ -21,6 +21,8 @@ WRITES_NO_RECORD = (
     "objects/get",
     "shut-down",
     "page/",
+    "room",
+    "/secret-values",
     "subscribers/",
     "transfers/",
     "/exec",

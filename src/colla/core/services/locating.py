@@ -109,6 +109,8 @@ class Answering:
                 tuple(self._lines(mastery, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastery.history),
                 self._supervisor.forecast(mastery, message.without, now) if message.without else None,
+                tuple(one.replica for one in mastery.replicas.values() if one.ordered_s is None),
+                tuple((replica, now.boot_s - at_s) for replica, at_s in mastery.failed.values()),
             )
         self._setting.outbox.send(peer, answer, unbarriered=True)
 

@@ -101,6 +101,8 @@ class Mastery(msgspec.Struct):
     short_since_s: float | None = None
     told_missing: int = 0
     trim_now: bool = False
+    failed: dict[NodeId, tuple[Replica, float]] = {}
+    """The replica that failed last on each of a few nodes, and when (boot clock)."""
     history: list[str] = []
     """What happened lately, for `colla why`."""
 

@@ -19,6 +19,7 @@ from colla.model.service import SECRETS_MAX
 
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
+FAILURES_MAX = 8
 NOT_ENTRUSTED = "the service's owner lets other computers run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
@@ -390,6 +391,9 @@ class Explanation(Message, frozen=True, tag="why!"):
     lines: tuple[WhyLine, ...]
     history: tuple[str, ...] = ()
     forecast: Forecast | None = None
+    replicas: tuple[Replica, ...] = ()
+    failed: Annotated[tuple[tuple[Replica, float], ...], Meta(max_length=FAILURES_MAX)] = ()
+    """Replicas that failed, each so many seconds ago."""
 
 
 # How the key of a secret comes to an executor: it asks the master, the master sends a holder, the holder answers it.

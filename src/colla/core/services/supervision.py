@@ -53,6 +53,7 @@ from colla.core.services.mastery import (
     VacancyKind,
 )
 from colla.core.services.messages import (
+    FAILURES_MAX,
     NOT_ENTRUSTED,
     Capacity,
     Forecast,
@@ -319,12 +320,16 @@ class Supervisor:
             ordered=reported.ordered_s is not None or phase is ReplicaPhase.STOPPING,
             old=reported.replica.version != service.specification.version,
             leaving=leaving or phase is ReplicaPhase.DRAINING,
-            ill=now.boot_s - reported.phase_since_s >= self._patience_s(phase),
+            ill=now.boot_s - reported.phase_since_s >= self._patience_s(reported.replica),
             launched=phase is not ReplicaPhase.PREPARING,
         )
 
-    def _patience_s(self, phase: ReplicaPhase) -> float:
+    def _patience_s(self, replica: Replica) -> float:
         """For how long a replica may be in a phase in which it does not serve."""
+        phase = replica.phase
+        if phase is ReplicaPhase.STARTING and (service := self._setting.catalogue.service(replica.service)):
+            needed_s = service.specification.start_s(service.specification.object_bytes)
+            return max(self._config.launch_timeout_s, min(needed_s, self._config.preparing_timeout_s))
         patience_s = {
             ReplicaPhase.UNHEALTHY: self._config.unhealthy_patience_s,
             ReplicaPhase.STARTING: self._config.launch_timeout_s,
@@ -393,7 +398,7 @@ class Supervisor:
             moments.extend(offer.due_s for offer in mastery.offers.values())
             moments.extend(refused.retry_s for refused in mastery.refusals.values())
             for node, reported in mastery.replicas.items():
-                moments.append(reported.phase_since_s + self._patience_s(reported.replica.phase))
+                moments.append(reported.phase_since_s + self._patience_s(reported.replica))
                 moments.append(self.hearing.doubtful_at_s(node, now))
                 moments.append(reported.resend_s)
         ahead = [at_s for at_s in moments if at_s > now.boot_s]
@@ -702,6 +707,8 @@ class Supervisor:
         reported = mastery.replicas.get(peer)
         if reported is not None and reported.replica.id == replica.id:
             del mastery.replicas[peer]
+        mastery.failed.pop(peer, None)
+        mastery.failed = dict([*mastery.failed.items(), (peer, (replica, now.boot_s))][-FAILURES_MAX:])
         detail = replica.detail or "failed"
         self._note(mastery, f"failed on {self._setting.name(peer)}: {detail}")
         mastery.refusals[peer] = Refused("failed", detail, now.boot_s + FAILED_RETRY_S)

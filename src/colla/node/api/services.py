@@ -11,9 +11,12 @@ import msgspec
 
 from colla.access.doorkeeper import system_tells
 from colla.client import types
+from colla.client.causes import cause_of, no_room
 from colla.core.services.catalogue import may_change
+from colla.core.services.decision import Candidate, unfit_reason
 from colla.core.services.keeping.requests import DescribeData
 from colla.core.services.locating import ExplainService, LocateService
+from colla.core.services.mastery import SERVING
 from colla.core.services.messages import Explanation, Forecast
 from colla.core.services.requests import (
     CreateService,
@@ -27,7 +30,7 @@ from colla.core.services.requests import (
     Written,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.keeping import DataStatus
 from colla.model.service import (
     NAMED_MAX,
@@ -49,6 +52,9 @@ ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
 """The words in which people say who may run a service."""
 VOTERS_FOR_CONSISTENT: Final = 3
 """With fewer, a consistent service would wait for a person whenever its first computer is off."""
+
+ROOM_ASKED_MAX: Final = 32
+"""With more computers than these, nobody is told beforehand that none has room."""
 
 routes = Routes()
 _WRITING = ("not_found", "not_owner", *WRITE_ERRORS)
@@ -175,7 +181,57 @@ async def _why(call: Call[None]) -> types.WhyReport:
         lines=lines,
         history=found.history,
         data=tuple(filter(None, (status.trouble, *status.advice))) if status else (),
+        failures=await _failures(call, service, found),
+        serving=tuple(one.version for one in found.replicas if one.phase in SERVING),
     )
+
+
+async def _failures(call: Call[Any], service: Service, found: Explanation) -> tuple[types.FailureReport, ...]:
+    """The master knows where replicas failed; those computers know how."""
+    nodes = [one.node for one, _ in found.failed if call.core.setting.may_run(one.node, service.id)]
+    endings = await call.node.questions.endings(service.id, nodes) if nodes else {}
+    reports = []
+    for replica, age_s in found.failed:
+        known = endings.get(replica.node, [])
+        known = known if any(one.replica == replica.id for one in known) else []
+        told = [(age_s + known[-1].at_s - one.at_s, one.text, one.lines) for one in known]
+        for ago_s, text, lines in told or [(age_s, replica.detail, ())]:
+            cause = await asyncio.to_thread(cause_of, text, lines, service.specification)
+            reports.append(
+                types.FailureReport(call.core.node_name(replica.node), replica.version, ago_s, text, *cause)
+            )
+    return tuple(sorted(reports, key=lambda report: -report.age_s))
+
+
+@routes.post("room", "no_room")
+async def _room(call: Call[types.RoomRequest]) -> types.Done:
+    """Find out whether a computer that is here would take a service, before its files are stored."""
+    core, setting, me = call.core, call.core.setting, call.core.setting.member()
+    said = msgspec.structs.asdict(call.body.specification)
+    wanted = SignedSpecification(
+        **said, owner=me, version=1, object=ObjectId(b""), object_bytes=call.body.object_bytes
+    )
+    existing = core.catalogue.by_name(wanted.name)
+    service = existing.id if existing is not None and existing.owner == me else ServiceId(b"")
+
+    async def reason(node: NodeId) -> str:
+        here = node == setting.me
+        room = core.executor.room_for(service) if here else await call.node.questions.room(service, node)
+        if (entry := setting.presence.entry(node)) is None:
+            return "it has just gone"
+        gives, member = entry.announcement.contribution, core.membership.owner_of(node) or me
+        holds = any(one.node == node for one in core.user.locations(service))
+        # An environment that is given may be starting just now.
+        candidate = Candidate(node, member, gives, gives.environments, room, holds, 0.0)
+        return unfit_reason(candidate, wanted, core.member_name(me))
+
+    nodes = setting.executors()
+    if len(nodes) > ROOM_ASKED_MAX or (setting.me in nodes and not await reason(setting.me)):
+        return types.Done()
+    reasons = await asyncio.gather(*map(reason, nodes))
+    if all(reasons):
+        raise no_room(wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)))
+    return types.Done()
 
 
 @routes.get("nodes/{name}/what-if", "not_found")
@@ -218,7 +274,17 @@ async def _logs(call: Call[types.LogsRequest]) -> AsyncIterator[types.LogLineRep
     """What all replicas of the service wrote, in the order of time."""
     service = call.service()
     await _locate(call, service)
-    async for line in call.node.questions.logs(service.id, call.body.lines, follow=call.body.follow):
+    unready, failed = [], [call.core.identity.node]
+    if service.active and call.core.user.master_of(service.id):
+        with contextlib.suppress(CollaError):  # Without a master, those that are known to run have to do.
+            found: Explanation = await call.ask(ExplainService(service.id))
+            executors = call.core.setting.executors_for(service.id)
+            unready = [one.node for one in found.replicas if one.node in executors]
+            failed += [one.node for one, _ in found.failed if one.node in executors]
+    lines, follow = call.body.lines, call.body.follow
+    async for line in call.node.questions.logs(
+        service.id, lines, follow=follow, unready=unready, failed=failed
+    ):
         yield line
 
 

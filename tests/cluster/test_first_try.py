@@ -1,0 +1,322 @@
+"""`colla deploy .` alone: the quickstarts of frameworks run, and what is broken is told with its cause and the next step.
+
+A quickstart's folder is made as its page makes it (with uv for pip), once: it stays in pytest's cache (`--cache-clear` makes it anew).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+from computers import Computer, make_group, page
+from patience import eventually
+from typer.testing import CliRunner, Result
+
+from colla.cli.app import program
+from colla.uv_program import find_uv
+
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.cluster,
+    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+]
+SERVES = """import os, wsgiref.simple_server
+def answer(environ, begin):
+    begin("200 OK", [])
+    return [{}]
+wsgiref.simple_server.make_server("", 5000, answer).serve_forever()
+"""
+GOOD = SERVES.format("b'good'")
+
+
+@pytest.fixture(scope="module")
+def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Computer]:
+    (computer,) = asyncio.run(make_group(tmp_path_factory.mktemp("try"), "hashing", 1, ("static", "process")))
+    yield computer
+    computer.unplug()
+
+
+@pytest.fixture
+def attic(lone: Computer) -> Iterator[Computer]:
+    yield lone
+    for service in asyncio.run(lone.ask(lambda client: client.services())):
+        colla(lone, "eliminate", service.name, "--yes")
+
+
+def colla(computer: Computer, *words: object) -> Result:
+    result = CliRunner().invoke(program(str(words[0])), [*map(str, words), "--home", str(computer.home)])
+    print(result.output)
+    return result
+
+
+def deploy(computer: Computer, folder: Path, files: dict[str, str], *words: str) -> Result:
+    """The program has all the time that a busy computer needs, unless its files say otherwise."""
+    for name, text in ({"colla.toml": "health.start_period_s = 300"} | files).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755 if name == "run" else 0o644)
+    return colla(computer, "deploy", folder, *words)
+
+
+def fetched(url: str, path: str = "") -> str:
+    host = url.split("/")[2]
+    request = urllib.request.Request(
+        f"http://127.0.0.1:{host.partition(':')[2]}/{path}", headers={"Host": host}
+    )
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as answer:
+        return answer.read().decode()
+
+
+# -- quickstarts
+
+VENV = "uv venv -q --seed -p $PYTHON .venv && . .venv/bin/activate && uv pip install -q"
+FLASK = 'from flask import Flask\n\napp = Flask(__name__)\n\n@app.route("/")\ndef hello_world():\n    return "<p>Hello, World!</p>"'
+FASTAPI = 'from fastapi import FastAPI\n\napp = FastAPI()\n\n@app.get("/")\nasync def root():\n    return {"message": "Hello World"}'
+EXPRESS = 'const express = require("express")\nconst app = express()\napp.get("/", (req, res) => res.send("Hello World!"))\napp.listen(3000)'
+QUICKSTARTS = {
+    "flask": ("uv", f"{VENV} Flask && echo '{FLASK}' > hello.py", {"": "Hello, World!"}),
+    "fastapi": (
+        "uv",
+        f"{VENV} 'fastapi[standard]' && echo '{FASTAPI}' > main.py",
+        {"": "Hello World", "docs": "swagger"},
+    ),
+    "django": (
+        "uv",
+        f"cd .. && {VENV} Django && django-admin startproject mysite my-django",
+        {"": "The install worked", "admin/": "Log in", "static/admin/css/base.css": "body"},
+    ),
+    "streamlit": (
+        "uv",
+        f"{VENV} streamlit && echo 'import streamlit as st\n\nst.write(\"Hello world\")' > app.py",
+        {"": "Streamlit"},
+    ),
+    "express": (
+        "npm",
+        f"npm init -y && npm install express && echo '{EXPRESS}' > app.js",
+        {"": "Hello World!"},
+    ),
+    "vite": (
+        "npm",
+        "npm create -y vite@latest . -- --template vanilla && npm install",
+        {"": "/assets/index-"},
+    ),
+    "php": (
+        "php",
+        'echo \'<?php echo "Hello", " World!"; ?>\' > hello.php',
+        {"": "Hello World!", "hello.php": "Hello World!"},
+    ),
+    "mkdocs": ("uv", f"{VENV} mkdocs && mkdocs new .", {"": "Welcome to MkDocs"}),
+    "linked": (
+        "npm",
+        "npm init -y && npm install http-server && npm pkg set scripts.start=http-server",
+        {"": "package.json"},
+    ),
+}
+
+
+def quickstart(name: str, cache: pytest.Cache) -> Path:
+    tool, script, _ = QUICKSTARTS[name]
+    search = f"{os.environ['PATH']}:{Path(find_uv() or '/').parent}"
+    if shutil.which(tool, path=search) is None:
+        pytest.skip(f"{tool} is not installed")
+    folder = cache.mkdir(f"quickstart-{name}") / f"my-{name}"
+    if cache.get(f"quickstart/{name}", "") != script:
+        shutil.rmtree(folder.parent)
+        folder.mkdir(parents=True)
+        variables = os.environ | {"PATH": search, "PYTHON": sys.executable}
+        done = subprocess.run(
+            ["sh", "-c", script], cwd=folder, env=variables, input="", capture_output=True, text=True
+        )
+        if done.returncode and re.search("Failed to fetch|ENOTFOUND|EAI_AGAIN|ECONNREFUSED", done.stderr):
+            pytest.skip(f"no package index can be reached: {done.stderr[-300:]}")
+        assert done.returncode == 0, done.stderr
+        cache.set(f"quickstart/{name}", script)
+    return folder
+
+
+async def streamlit_writes(url: str) -> None:
+    """Its script runs only for a browser that asks for it by WebSocket."""
+    host = url.split("/")[2]
+    address, headers = f"ws://127.0.0.1:{host.partition(':')[2]}/_stcore/stream", {"Host": host}
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(
+            address, headers=headers, origin=f"http://{host}", protocols=["streamlit"]
+        ) as socket,
+    ):
+        await socket.send_bytes(b"\x5a\x00")  # The message that asks for a run of the script.
+        while b"Hello world" not in await socket.receive_bytes():
+            pass
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "php")) for name in QUICKSTARTS]
+)
+def test_a_quickstart_runs(
+    attic: Computer, name: str, cache: pytest.Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(quickstart(name, cache))
+    result = colla(attic, "deploy", ".")
+    assert result.exit_code == 0
+    assert "--keep ." in result.stderr if name == "django" else "warning" not in result.stderr
+    for path, text in QUICKSTARTS[name][2].items():
+        assert text in fetched(result.stdout, path)
+    if name == "streamlit":
+        asyncio.run(streamlit_writes(result.stdout))
+
+
+@pytest.mark.slow
+def test_gunicorn_listens_before_it_fails(attic: Computer, cache: pytest.Cache, tmp_path: Path) -> None:
+    folder = shutil.copytree(quickstart("flask", cache), tmp_path / "late", symlinks=True)
+    result = deploy(attic, folder, {"hello.py": "import requests\n" + FLASK})
+    assert result.exit_code == 1 and "does not start: the Python module requests is missing" in result.stderr
+
+
+def test_php_hands_out_no_secrets(attic: Computer, tmp_path: Path) -> None:
+    if shutil.which("php") is None:
+        pytest.skip("php is not installed")
+    files = {"index.php": "<?php echo ctype_digit('1');", ".env": "x", "a.db": "x", "a.css": "css"}
+    url = deploy(attic, tmp_path / "pages", files).stdout
+    assert (fetched(url), fetched(url, "a.css")) == ("1", "css")
+    for path in (".env", "%2eenv", "a.db", "a.db/", "a.db/.", "a.d%62"):
+        with pytest.raises(OSError, match="404") as refused:
+            fetched(url, path)
+        refused.value.close()
+
+
+# -- ways to fail
+
+SOON = {"colla.toml": "health.start_period_s = 8"}
+RUN = {"Procfile": "web: ./run"}
+BROKEN = {
+    "module": ({"app.py": "import nothing_such"}, "module nothing_such is missing.*code 1.*requirements.txt"),
+    "variable": ({"app.py": "import os; os.environ['API_KEY']"}, "--env API_KEY="),
+    "variable-said": ({"app.py": "exit('Please set the TOKEN variable')"}, "--env TOKEN="),
+    "variable-shell": ({"Procfile": "web: set -u; echo $DB_URL"}, "--env DB_URL="),
+    "syntax": ({"app.py": "def ("}, "mistake of syntax.*line 1"),
+    "exception": ({"app.py": "1 / 0"}, "it says: ZeroDivisionError"),
+    "silent": ({"app.py": "exit(3)"}, "wrote nothing.*code 3"),
+    "done": ({"app.py": "print('hello')"}, "foreground"),
+    "memory": ({"app.py": "import time; x = b'x' * (300 << 20); time.sleep(99)"}, "--memory 512MiB"),
+    "architecture": (
+        RUN | {"run": "\x7fELF\x02\x01\x01" + "\0" * 9 + "\x02\0\x28\0"},
+        "another kind of processor",
+    ),
+    "interpreter": (RUN | {"run": "#!/bin/sh\r\n"}, "line ends of Windows"),
+    "not-executable": ({"Procfile": "web: ./start", "start": "#!/bin/sh"}, r"chmod \+x ./start"),
+    "command": ({"Procfile": "web: gunicron -b :$PORT"}, "has no program gunicron"),
+    "script": ({"Procfile": "web: python3 gone.py"}, "gone.py is missing"),
+    "option": ({"Procfile": "web: python3 -m http.server --colour 1"}, "command is not right"),
+    "file": ({"app.py": "open('/home/me/settings.ini')"}, "settings.ini is missing"),
+    "read-only": ({"app.py": "open('notes/a', 'w')", "notes/b": ""}, "--keep notes "),
+    "database": ({"app.py": "import sqlite3; sqlite3.connect('a.db')"}, r"read-only.*--keep \. "),
+    "port-80": ({"app.py": GOOD.replace("5000", "80")}, r"may not open that port.*\$PORT"),
+    "address": ({"app.py": GOOD.replace('""', '"192.0.2.7"')}, r"\$HOST"),
+    "internet": ({"app.py": "import urllib.request as u; u.urlopen('http://example.org')"}, "--internet"),
+    "neighbour": ({"app.py": "import socket; socket.create_connection(('127.0.0.1', 5432))"}, "Compose"),
+    "keyboard": ({"app.py": "input()"}, "sits at its keyboard"),
+    "segfault": ({"app.py": "import ctypes; ctypes.string_at(0)"}, "compiled code crashed"),
+    "node-package": ({"app.js": "require('left-pad').listen(1)"}, "npm install left-pad"),
+    "no-port": (SOON | {"Procfile": "web: sleep 99"}, "opened no port"),
+    "no-http": (
+        SOON | {"app.py": "import socket, time; s = socket.create_server(('', 7000)); time.sleep(99)"},
+        "7000.*raw = true",
+    ),
+    "health": (
+        {"app.py": GOOD.replace("200", "404"), "colla.toml": "health = {path = '/up'}"},
+        "health check.*404",
+    ),
+    "later": (
+        {
+            "app.py": "import signal; signal.signal(14, lambda *_: exit('Error: tired'))\n"
+            + SERVES.format("bytes(signal.alarm(4))")
+        },
+        "it says: Error: tired",
+    ),
+}
+ALWAYS = ("module", "architecture", "read-only")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name not in ALWAYS)) for name in BROKEN]
+)
+def test_the_cause_and_the_next_step_are_said(attic: Computer, tmp_path: Path, name: str) -> None:
+    files, said = BROKEN[name]
+    if "app.js" in files and shutil.which("node") is None:
+        pytest.skip("Node.js is not installed")
+    result = deploy(attic, tmp_path / name, files, "--watch", "60")
+    said_s = time.time()
+    assert result.exit_code == 1 and re.search(
+        said, result.stderr[result.stderr.index("colla: ") :], re.DOTALL
+    )
+    first = asyncio.run(attic.ask(lambda client: client.why(name))).failures[0]
+    print(f"said {first.age_s - (time.time() - said_s):.2f} s after its end")
+
+
+def test_no_room_is_said_before_anything_is_stored(attic: Computer, tmp_path: Path) -> None:
+    before = asyncio.run(attic.ask(lambda client: client.node())).objects
+    result = deploy(attic, tmp_path / "large", {"app.py": "# large"}, "--memory", "8GiB")
+    assert result.exit_code == 1 and re.search("home1: too little memory.*--memory", result.stderr, re.DOTALL)
+    assert asyncio.run(attic.ask(lambda client: client.node())).objects <= before
+
+
+def test_a_first_page_that_fails_and_what_would_be_lost_are_told(attic: Computer, tmp_path: Path) -> None:
+    writes = "import pathlib; (pathlib.Path.home() / 'notes.json').write_text('[]')\n"
+    result = deploy(attic, tmp_path / "half", {"app.py": writes + SERVES.format("os.environ['TITLE']")})
+    assert result.exit_code == 0 and "--env TITLE=" in result.stderr
+    assert re.search(r"~/notes\.json.*--keep '~'", colla(attic, "why", "half").stderr)
+
+
+def update_fails(computer: Computer, folder: Path, *words: str) -> str:
+    assert deploy(computer, folder, {"app.py": GOOD}, *words).exit_code == 0
+    result = deploy(computer, folder, {"app.py": "print('so far'); import gone"})
+    assert result.exit_code == 1
+    assert "version 2 does not start: the Python module gone is missing; version 1 goes on" in result.stderr
+    assert asyncio.run(eventually(lambda: page(computer, folder.name))) == "good"
+    assert "so far" in colla(computer, "why", folder.name).stderr
+    assert "so far" in colla(computer, "logs", folder.name).stdout
+    return result.stderr
+
+
+def test_on_one_computer_the_version_before_is_brought_back(attic: Computer, tmp_path: Path) -> None:
+    assert "started again" in update_fails(attic, tmp_path / "shop")
+
+
+@pytest.mark.slow
+def test_so_is_one_that_keeps_data(attic: Computer, tmp_path: Path) -> None:
+    assert "started again" in update_fails(attic, tmp_path / "diary", "--keep", ".")
+
+
+@pytest.mark.slow
+def test_what_is_proposed_helps(attic: Computer, tmp_path: Path, cache: pytest.Cache) -> None:
+    files = {"app.py": "import os; open(os.path.expanduser('~/a'), 'w').write('a')\n" + GOOD}
+    result = deploy(attic, tmp_path / "at-home", files, "--keep", "~")
+    assert result.exit_code == 0 and "is lost" not in result.stderr
+    assert (
+        colla(attic, "deploy", quickstart("django", cache), "--name", "admin", "--keep", ".").exit_code == 0
+    )
+    assert "Applying auth" in colla(attic, "logs", "admin").stdout
+
+
+@pytest.mark.slow
+def test_on_others_computers_it_never_stopped(tmp_path: Path) -> None:
+    group = asyncio.run(make_group(tmp_path, "hashing", 3, ("process",)))
+    try:
+        assert colla(group[0], "contribute", "--give", "nothing").exit_code == 0
+        assert "started again" not in update_fails(group[0], tmp_path / "shop")
+        assert (
+            "home3: too little memory" in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr
+        )
+    finally:
+        for computer in group:
+            computer.unplug()
