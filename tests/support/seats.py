@@ -19,6 +19,7 @@ from colla.core.contract.effects import FeedSeats, FollowPen, HoldPen, SetDoor
 from colla.core.contract.events import Event, SeatFailed, SeatStood, SegmentKept
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import FILE, PAGE_BYTES, Change, Entry, Gone, Pages
+from colla.environments.bridge.escort import Escort, Kept
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.keeping import Door, PenBallot, Position
 from colla.node.chores import Chores
@@ -75,8 +76,8 @@ class Home:
             self.requests.append(request)
 
         around = Surroundings(
-            self.node, self._post, self._open, lambda _, kind, text: self.notices.append(kind), time.monotonic,
-            lambda _: self.bytes_max, lambda _: self.given_bytes, Upload(lambda: 0),
+            self.node, self._post, self._open, lambda notice: self.notices.append(notice.kind), time.monotonic,
+            lambda _: self.bytes_max, lambda: self.given_bytes, Upload(lambda: 0),
         )  # fmt: skip
         self.data = Data(self.folder, around, ask)
         self.seat = self.data.seat(SERVICE)
@@ -85,9 +86,12 @@ class Home:
         self.events.append(event)
         if isinstance(event, SegmentKept):
             self.kept[event.seat] = event.position
-            if len(self.kept) >= self.enough:
-                at = sorted(self.kept.values())[-self.enough]
-                self.data.perform(SetDoor(SERVICE, Door(at.ballot, at.number, math.inf, "")))
+            self._confirm()
+
+    def _confirm(self) -> None:
+        if len(self.kept) >= self.enough:
+            at = sorted(self.kept.values())[-self.enough]
+            self.data.perform(SetDoor(SERVICE, Door(at.ballot, at.number, math.inf, "")))
 
     async def _open(self, node: NodeId) -> MemoryStream:
         async def written(data: bytes) -> bytes:
@@ -115,6 +119,7 @@ class Home:
         """Take the pen."""
         stood = await self.do(HoldPen, PenBallot(0, next(_numbers), self.node), ())
         self.kept = {self.node: stood.contents.position}
+        self._confirm()
         await self.feed(*fed)
 
     async def feed(self, *fed: Home) -> None:
@@ -187,6 +192,41 @@ class Follower:
 
     async def commit(self, *batch: Change) -> None:
         await (await self.answer(*batch))
+
+
+class Nobody:
+    """The programs of a real follower where the test itself writes, and not while it waits for a cut."""
+
+    def pids(self) -> list[int]:
+        return []
+
+    def freeze(self, until: float) -> bool:
+        return True
+
+    def thaw(self) -> None:
+        pass
+
+    def abandon(self, why: str) -> None:
+        raise AssertionError(why)
+
+
+@asynccontextmanager
+async def really_followed(home: Home) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+    """A folder that the real follower has laid and follows, and what waits until all in it is confirmed."""
+    root, replica = await home.data.live_folder(SERVICE), ReplicaId(next(_numbers).to_bytes(16))
+    root.mkdir(exist_ok=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("")
+        listener.listen()
+        kept = Kept(root=str(root), folders=["data"], ignore=[], bytes_max=home.bytes_max)
+        escort = Escort(kept, listener.fileno(), Nobody())
+        home.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()))
+        try:
+            assert await asyncio.to_thread(escort.until_laid), escort.problem
+            yield root / "data", lambda: home.data.confirmed(SERVICE, replica)
+        finally:
+            await asyncio.to_thread(escort.end)
+            await home.data.ended(replica)
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ from colla.model.service import Keeps, Limits
 ROOT, DEPLOYED = "/run/colla/kept", "/run/colla/deployed"
 """In the sandbox, for the follower."""
 SHOWN_AS: Final = {APP: sandbox.APP, HOME: f"{sandbox.SCRATCH}/home"}
-TAKEN: Final = ("/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", sandbox.SCRATCH, sandbox.PACKAGES, *sandbox.SYSTEM_FOLDERS)  # fmt: skip
+TAKEN: Final = ("/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", "/.colla-ready", sandbox.SCRATCH, sandbox.PACKAGES, *sandbox.SYSTEM_FOLDERS)  # fmt: skip
 FOLLOWER_MEMORY_BYTES: Final = 128 << 20
 FOLLOWER_PROCESSES: Final = 3
 """It shares the limits of its program, which are so much wider for it and the bridge's threads."""

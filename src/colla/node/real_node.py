@@ -182,9 +182,10 @@ class Node:
         stack.push_async_callback(self.performer.close)
 
     def _make_data(self) -> Data:
-        def tell(service: ServiceId, kind: str, text: str) -> None:
-            known = self.core.catalogue.service(service)
-            self.notices.tell(Notice(kind, f"{known.specification.name}: {text}" if known else text, service))
+        def tell(notice: Notice) -> None:
+            if known := self.core.catalogue.service(notice.service):
+                notice = msgspec.structs.replace(notice, text=f"{known.specification.name}: {notice.text}")
+            self.notices.tell(notice)
 
         def bytes_max(service: ServiceId) -> int:
             known = self.core.catalogue.service(service)
@@ -197,7 +198,7 @@ class Node:
             tell,
             boot_s,
             bytes_max,
-            lambda _: self.core.contribution.disk_bytes - sum(self.core.holdings.given().values()),
+            lambda: self.core.contribution.disk_bytes - sum(self.core.holdings.given().values()),
             Upload(lambda: self.core.contribution.upload_bytes_per_s),
         )
         return Data(self.folder / SEATS, around, self.asking.ask)

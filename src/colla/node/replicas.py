@@ -253,7 +253,7 @@ class Replicas:
                 secrets={name: value.text for name, value in effect.secrets},
                 group=self._group(self._token(effect.replica)),
                 labels=known.labels,
-                kept=str(self._data.live_folder(effect.service)) if known.keeps and self._data else "",
+                kept=str(await self._data.live_folder(effect.service)) if known.keeps and self._data else "",
                 listen="fds" if specification.inherits_listener else "auto",
                 cpus_given=self._cpus_given(specification.owner),
             )

@@ -20,6 +20,9 @@ a batch when the connection ends is thrown away.
           node: Mark(n) at any time        follower: Marked(n)
           follower, when the program has ended: a last batch, Ended
 
+A node that has made the root anew may have put files into its folder `READY`, each under its `ready_name`. Among the changes before
+`Go`, `Hashes` after an `Entry` say that this file is there and has these hashes: it is renamed, neither copied nor read.
+
 The first batch of a connection comes unasked, also if it is empty. The node reads on while it stops the program: the replica ends
 only after `Ended` (for a node that is not connected the follower waits `LINGER_S`). When a connection ends without `Ended`, the node
 connects again as long as the replica lives, and repeats its mark. A node that reads slowly slows the follower, never the program.
@@ -56,6 +59,7 @@ LINGER_S: Final = 2.0
 FILE, FOLDER, LINK = 0, 1, 2
 """Kinds. Sockets, pipes and devices are not kept; each name of a file with several is a file of its own."""
 OWN: Final = b".colla"
+READY: Final = b".colla-ready"
 APP, HOME = "app", "home"
 
 
@@ -69,6 +73,11 @@ def place_of(folder: str) -> str:
     if folder.startswith("/"):
         return "/".join(names)
     return "/".join([HOME, *names[1:]] if names[:1] == ["~"] else [APP, *names])
+
+
+def ready_name(path: bytes) -> str:
+    """What a file is called in `READY`."""
+    return hashlib.sha256(path).hexdigest()
 
 
 # -- changes --------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from .changes import (
     Frames,
     Go,
     Gone,
+    Hashes,
     Hello,
     Inventory,
     Malformed,
@@ -178,7 +179,7 @@ class Follower:
         laying = Laying(self._tree, self._scope)
         for message in laying.survey().messages():
             line.send(message)
-        while isinstance(message := line.receive(patient=False), Entry | Pages | Gone):
+        while isinstance(message := line.receive(patient=False), Entry | Pages | Gone | Hashes):
             laying.apply(message)
         if not isinstance(message, Go):
             raise Malformed(f"{type(message).__name__} among changes")

@@ -31,19 +31,34 @@ from .changes import (
     LINK,
     OWN,
     PAGE_BYTES,
+    READY,
     Change,
     Entry,
     Gone,
+    Hashes,
     Inventory,
     Malformed,
     Pages,
     is_path,
+    ready_name,
 )
-from .tree import Known, Ledger, Scope, Tree, database_of, is_young, parent_of, stamp_of, unless_missing
+from .tree import (
+    YOUNG_NS,
+    Known,
+    Ledger,
+    Scope,
+    Tree,
+    database_of,
+    is_young,
+    parent_of,
+    stamp_of,
+    unless_missing,
+)
 from .wal import ROLLBACK, VERSIONS, WAL, page_bytes
 
 DEPLOYED: Final = OWN + b"/deployed"
 DEPLOYED_BYTES_MAX: Final = 64 << 20
+AGED_BYTES_MIN: Final = 64 << 20
 IN_APP: Final = APP.encode() + b"/"
 
 
@@ -78,7 +93,7 @@ class Laying:
                 inventory.entries[path], inventory.hashes[path] = entry, bytes(hashes)
         return inventory
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: Change | Hashes) -> None:
         """Raises `Malformed` too."""
         path = change.path
         if not self._scope.covers(path):
@@ -87,10 +102,13 @@ class Laying:
             self._changed |= path == database_of(path)
             self.ledger.drop(path)
             self._remove(path)
+        elif isinstance(change, Hashes):
+            self._take_ready(change)
         elif isinstance(change, Pages):
             if self.ledger.kind_of(path) != FILE:
                 raise Malformed("pages of what is no file")
             self._changed = True
+            self.ledger.known[path].hashes.clear()
             with self._tree.open(path, os.O_WRONLY) as file:
                 _write(file, change.data, change.first * PAGE_BYTES)
         else:
@@ -101,6 +119,16 @@ class Laying:
             self._make(change)
             self.ledger.put(Known(change))
 
+    def _take_ready(self, told: Hashes) -> None:
+        if self.ledger.kind_of(told.path) != FILE:
+            raise Malformed("hashes of what is no file")
+        known, self._changed = self.ledger.known[told.path], True
+        if not known.hashes:
+            ready = READY + b"/" + ready_name(told.path).encode()
+            with self._tree.at(ready) as (source, old), self._tree.at(told.path) as (folder, name):
+                os.rename(old, name, src_dir_fd=source, dst_dir_fd=folder)
+        known.hashes += told.data
+
     def begin_afresh(self) -> None:
         """The node has nothing."""
         for path in list(self.ledger.below.get(b"", ())):
@@ -109,7 +137,7 @@ class Laying:
     def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
         """All that the node says is applied. Returns what differs in the deployed folder and was not brought."""
         for path, known in self.ledger.known.items():
-            if known.stamp is None and known.entry.kind == FILE:
+            if known.stamp is None and known.entry.kind == FILE and not known.hashes:
                 known.hashes = self._tree.hashes(path)
         laid = dict(self._unsettled)
         for path in self._strays:
@@ -131,9 +159,18 @@ class Laying:
                 self.ledger.put(
                     Known(entry, self.ledger.known[path].hashes, stamp_of(found), is_young(found))
                 )
+        self._let_age()
         for entry in [*(known.entry for known in self.ledger.known.values()), *self._unsettled.values()]:
             self._switch_to_wal(entry)
         return left
+
+    def _let_age(self) -> None:
+        """The first cut reads again whatever was young when the program started: where that is much, waiting is quicker."""
+        young = [known for known in self.ledger.known.values() if known.young]
+        if sum(known.entry.size + BLOCK_BYTES for known in young) > AGED_BYTES_MIN:
+            time.sleep(YOUNG_NS / 1e9)
+            for known in young:
+                known.young = False
 
     def _switch_to_wal(self, entry: Entry) -> None:
         """Two bytes of its header say so, and are all that `PRAGMA journal_mode=WAL` needs to change (sqlite.org/fileformat2.html)."""

@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.environments.bridge.changes import place_of
+from colla.environments.bridge.changes import READY, place_of
 from colla.environments.bridge.escort import Escort, Kept
 from colla.environments.container_engine import (
     LIBPOD,
@@ -629,6 +629,11 @@ class Household:
 
         root = Path(self.spec.kept)
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ready = root / READY.decode()
+        # While the root is ours, as the node has made it, no container can change anything in it.
+        if root.stat().st_uid == os.getuid() != self._first_id and ready.is_dir() and not ready.is_symlink():
+            for path in (*ready.iterdir(), ready):
+                os.chown(path, self._first_id, self._first_id, follow_symlinks=False)
         os.chown(root, self._first_id, self._first_id)
         kept = Kept(
             root=jail.KEPT,

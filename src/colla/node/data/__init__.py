@@ -6,6 +6,7 @@
 | `following.py` | the talk with a program's follower: laying, batches, marks |
 | `copying.py`, `wire.py` | states on their way between seats; the words for that, deltas, the upload limit |
 | `seat.py` | one seat on the loop: the fence, syncing, branches, upkeep |
+| `standby.py` | large data as plain files, for a quick start |
 | `store.py` | its file: log, warm copy and branches as versions |
 """
 

@@ -10,9 +10,11 @@ import asyncio
 import logging
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from itertools import chain
 
+from colla.core.contract.effects import Notice
 from colla.core.contract.events import WriteAnswered
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import Change, Condition, Inventory, Malformed, encode
@@ -179,7 +181,11 @@ class Following:
                 raise Malformed("no greeting")
             await seat.run(seat.store.discard)
             await seat.settle()
-            await (self._list if hello.laid else self._lay)(connection, seat.head)
+            ready, seat.ready = seat.ready, None
+            if hello.laid:
+                await self._say(connection, (await seat.inventory(seat.head, own=True)).messages())
+            else:
+                await self._lay(connection, seat.head, ready=ready == seat.head)
             # A page that no other seat has is still in the program's folders: the next comparison brings it.
             unmended = seat.unmended
             damage = seat.until(lambda: seat.unmended != unmended)
@@ -189,16 +195,20 @@ class Following:
             self._connected = False
             seat.stir()
 
-    async def _list(self, connection: Connection, head: Version) -> None:
-        messages = (await self.seat.inventory(head, own=True)).messages()
+    async def _say(self, connection: Connection, messages: Iterator[changes.Message]) -> None:
         while frames := await self.seat.run(lambda: wire.joined(messages)):
             await connection.say(frames)
 
-    async def _lay(self, connection: Connection, head: Version) -> None:
+    async def _lay(self, connection: Connection, head: Version, *, ready: bool) -> None:
         wanted, had = await self.seat.inventory(head, own=False), Inventory()
         while not had.take(await connection.hear()):
             pass
-        if head.position.number:
+        if ready:
+            gone = map(changes.Gone, sorted(had.entries.keys() - wanted.entries.keys(), reverse=True))
+            await self._say(
+                connection, chain(gone, (one for one in wanted.messages() if one != changes.Listed()))
+            )
+        elif head.position.number:
             async for portion in self.seat.read(head, compared(had, wanted)):
                 await connection.say(b"".join(map(encode, portion)))
         await connection.say(encode(changes.Go(fresh=not head.position.number)))
@@ -235,7 +245,7 @@ class Following:
             # An honest follower stops at the limit; but within a batch a file may come before the one goes that it replaces.
             allowed = max(bytes_max, head.tally.size_bytes) * (2 if isinstance(batch[-1], Change) else 1)
             if bytes_max and tally.size_bytes > allowed:
-                raise Malformed("it is more than `max` under [keeps] allows")
+                raise Malformed("it is more than `bytes_max` in [keeps] allows")
             if isinstance(batch[-1], Change):
                 return head
             if tally == head.tally:
@@ -266,7 +276,7 @@ class Following:
         around = self.seat.around
         if around.boot_s() - self._noticed_s >= NOTICE_EVERY_S:
             self._noticed_s = around.boot_s()
-            around.tell(self.seat.service, "data_trouble", text)
+            around.tell(Notice("data_trouble", text, self.seat.service))
 
 
 async def at_the_door(seat: Seat, upheavals: int, true: Callable[[], bool]) -> None:

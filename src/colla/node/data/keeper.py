@@ -39,14 +39,15 @@ from colla.node.chores import Chores
 from colla.node.data import copying, wire
 from colla.node.data.following import Following, at_the_door
 from colla.node.data.seat import BROKEN_OFF, Seat, Surroundings
+from colla.node.data.standby import LIVE, Standby
 from colla.node.data.store import Store, Version, compared
 from colla.node.durable_files import sync_folder
 from colla.node.links import LinkStream
 
 log = logging.getLogger(__name__)
 
-LIVE, SPARE = "live", "spare"
-"""In a service's folder; and beside those, what is on its way in or out and goes at the next start."""
+SPARE = "spare-"
+"""So begins the name of what is on its way in or out, and goes at the next start."""
 ENDED_MAX = 1024
 """Replicas that are remembered after their end, for their answers that are still on the way."""
 OPENING_S = 10.0
@@ -91,7 +92,9 @@ class Data:
         self._followings: dict[ReplicaId, Following] = {}
         self._newest: dict[ServiceId, Following] = {}
         self._chores = Chores()
-        for left in (folder / SPARE).glob("*"):
+        self._standbys: dict[ServiceId, Standby] = {}
+        self._loop = asyncio.get_running_loop()
+        for left in (*folder.glob(f"{SPARE}*"), *folder.glob(f"[0-9a-f]*/{SPARE}*")):
             self._chores.spawn(_delete(left))
 
     async def close(self) -> None:
@@ -151,6 +154,7 @@ class Data:
                     await seat.duties.end()
                 await seat.open(make=isinstance(effect, FetchState | FollowPen | HoldPen))
                 await seat.settle()
+                self._stand_by(seat)
                 await self._carry_out(seat, effect, lambda: fences != self._fences[seat.service])
             except Exception as error:
                 if not isinstance(error, BROKEN_OFF):
@@ -192,6 +196,18 @@ class Data:
                 assert_never(effect)
         seat.stir()
 
+    def _stand_by(self, seat: Seat) -> None:
+        def free_bytes() -> int:
+            taken = self.disk_bytes() + sum(one.size_bytes for one in self._standbys.values())
+            return self._around.given_bytes() - taken
+
+        def idle() -> bool:
+            return seat.service not in self._newest or self._newest[seat.service].over
+
+        if seat.exists and seat.service not in self._standbys:
+            self._standbys[seat.service] = Standby(seat, free_bytes, idle, self._throw_away)
+            self._chores.spawn(self._standbys[seat.service].run())
+
     def _feed(self, seat: Seat) -> None:
         wanted, feeds = self._to_feed.get(seat.service), self._feeds[seat.service]
         if wanted is None or seat.role != "writes" or seat.ballot != wanted.ballot:
@@ -211,19 +227,16 @@ class Data:
             seat.advance(await seat.run(seat.store.clear))
             seat.confirm(NOWHERE)
             await seat.sync()
-        going, away = seat.folder if wholly else seat.folder / LIVE, self._spare()
+        await seat.run(partial(self._throw_away, seat.folder if wholly else seat.folder / LIVE))
+        if self._folder.exists():
+            await seat.run(partial(sync_folder, self._folder))
 
-        def moved() -> None:
-            if going.exists():
-                away.parent.mkdir(mode=0o700, exist_ok=True)
-                going.rename(away)
-                sync_folder(going.parent)
-
-        await seat.run(moved)
-        self._chores.spawn(_delete(away))
-
-    def _spare(self) -> Path:
-        return self._folder / SPARE / secrets.token_hex(8)
+    def _throw_away(self, folder: Path) -> None:
+        """It is gone at once, and deleted in the background. From any thread; raises `OSError`."""
+        if folder.exists():
+            # Within its own folder: moving it to another takes a right to write to it, which those of containers do not give.
+            away = folder.rename(folder.with_name(_spare_name()))
+            self._loop.call_soon_threadsafe(lambda: self._chores.spawn(_delete(away)))
 
     # -- other seats ----------------------------------------------------------------------------------------
 
@@ -250,9 +263,11 @@ class Data:
 
     # -- programs -------------------------------------------------------------------------------------------
 
-    def live_folder(self, service: ServiceId) -> Path:
-        """Where an environment has what the program keeps."""
-        return self._folder / service.hex() / LIVE
+    async def live_folder(self, service: ServiceId) -> Path:
+        """Where an environment has what the program keeps that is about to be started."""
+        seat, standby = self.seat(service), self._standbys.get(service)
+        seat.ready = await standby.hand_over() if standby else None
+        return seat.folder / LIVE
 
     def attach(self, service: ServiceId, replica: ReplicaId, where: Callable[[], Awaitable[str]]) -> None:
         """A replica that keeps data was started, or found running. `where` tells its follower's socket."""
@@ -337,7 +352,7 @@ class Data:
 
         The program is stopped only when all is read and sound. Raises `CollaError`; also whatever `whole` raises.
         """
-        seat, folder = await self._opened(service), self._spare()
+        seat, folder = await self._opened(service), self._folder / _spare_name()
         staged = await seat.run(partial(Store, folder / "staged.db"))
         try:
             version = await _stage(seat, staged, whole)
@@ -401,7 +416,7 @@ async def _stage(seat: Seat, staged: Store, whole: AsyncIterable[Change]) -> Ver
     async def written() -> None:
         await seat.run(partial(staged.write, portion, seat.room_bytes))
         if 0 < bytes_max < staged.open_version.tally.size_bytes:
-            hint = "Raise `max` under [keeps] and deploy again."
+            hint = "Raise `bytes_max` in [keeps] and deploy again."
             raise CollaError("too_large", "These data are more than the service may keep.", hint)
 
     try:
@@ -445,6 +460,10 @@ def _branch(seat: Seat, name: str) -> Version:
         if branch.name == name:
             return version
     raise CollaError("no_such_branch", f"This computer has no branch {name!r}.", "`colla data` lists them.")
+
+
+def _spare_name() -> str:
+    return SPARE + secrets.token_hex(8)
 
 
 def _fenced() -> CollaError:

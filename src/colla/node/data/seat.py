@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from colla.core.contract.effects import Notice
 from colla.core.contract.events import Event, SeatBroke, SeatChanged, SegmentKept
 from colla.environments.bridge.changes import Change, Inventory, Malformed
 from colla.model.errors import CollaError
@@ -56,12 +57,11 @@ class Surroundings:
     node: NodeId
     post: Callable[[Event], None]
     open_stream: Callable[[NodeId], Awaitable[LinkStream]]
-    tell: Callable[[ServiceId, str, str], None]
-    """A notice: its kind, and a sentence about that service."""
+    tell: Callable[[Notice], None]
     boot_s: Callable[[], float]
     bytes_max: Callable[[ServiceId], int]
     """What the service may keep; 0 if that is not known."""
-    given_bytes: Callable[[ServiceId], int]
+    given_bytes: Callable[[], int]
     """What all seats together may take of the disk."""
     upload: wire.Upload
 
@@ -85,6 +85,8 @@ class Seat:
         """How often the state became one that no program here had written."""
         self.unmended = 0
         """How often no other seat had a page that is damaged here."""
+        self.ready: Version | None = None
+        """What a standby has put into the live folders, until a follower is told so."""
         self.doubted = False
         """Whether a segment did not fit: the fault may be here, and comparing finds it."""
         self.duties = Chores()
@@ -145,7 +147,7 @@ class Seat:
     @property
     def room_bytes(self) -> int:
         """How much its file may take."""
-        return self.around.given_bytes(self.service) - self._taken_bytes() + self.disk_bytes
+        return self.around.given_bytes() - self._taken_bytes() + self.disk_bytes
 
     @property
     def contents(self) -> SeatContents:
@@ -164,7 +166,7 @@ class Seat:
             except PageDamaged as damage:
                 if damage.page == mended or not await self._mend(damage.page):
                     if not self.unmended:
-                        self.around.tell(self.service, "data_damaged", str(damage))
+                        self.around.tell(Notice("data_damaged", str(damage), self.service))
                     self.unmended += 1
                     self.stir()
                     raise
@@ -420,8 +422,8 @@ class Seat:
         if self.role == "writes" and (bytes_max := self.around.bytes_max(self.service)):
             share = self.head.tally.size_bytes / bytes_max
             if share >= WARN_AT and not self._warned:
-                text = f"It keeps {share * 100:.0f} % of what it may. Delete something, or raise `max` under [keeps] and deploy again."
-                self.around.tell(self.service, "data_nearly_full", text)
+                text = f"It keeps {share * 100:.0f} % of what it may. Delete something, or raise `bytes_max` in [keeps] and deploy again."
+                self.around.tell(Notice("data_nearly_full", text, self.service))
             self._warned = share >= (WARN_AGAIN_BELOW if self._warned else WARN_AT)
 
     async def _keep_verifying(self) -> None:

@@ -14,7 +14,7 @@ from random import randbytes
 import pytest
 from hardware import flip
 from patience import eventually
-from seats import SERVICE, Follower, Home, applied, file, three_homes
+from seats import SERVICE, Follower, Home, applied, file, really_followed, three_homes
 
 from colla.core.contract.effects import DropSeat, FenceSeat, FetchState, PutAside, SetDoor
 from colla.core.contract.events import SeatBroke, SeatFailed, WriteAnswered
@@ -22,7 +22,7 @@ from colla.environments.bridge import changes
 from colla.environments.bridge.changes import FILE, Change, Cut, Entry, Gone, Pages
 from colla.model.errors import CollaError
 from colla.model.keeping import NOWHERE, Door, PenBallot, SeatContents
-from colla.node.data import copying, wire
+from colla.node.data import copying, standby, wire
 from colla.node.data import seat as seats
 from colla.node.links import LinkError
 
@@ -330,3 +330,40 @@ async def test_a_snapshot_stays_and_can_replace_the_state(group: Group) -> None:
     await a.data.drop_branch(SERVICE, name)
     await a.do(PutAside, "its time is over", 0, 1)
     await eventually(lambda: not a.seat.branches)
+
+
+async def test_a_successor_renames_what_lay_ready_which_is_checked_and_gives_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"BYTES_MIN": 100_000, "SPARE_BYTES": 0, "EVERY_S": 0.02}.items():
+        monkeypatch.setattr(standby, name, value)
+
+    def photo(home: Home) -> Path:
+        return home.seat.folder / standby.STANDBY / changes.READY.decode() / changes.ready_name(b"data/photo")
+
+    async with three_homes(tmp_path) as (a, b, c):
+        await a.hold(b, c)
+        async with really_followed(a) as (folder, _):
+            for name in ("photo", "gone", "cut"):
+                (folder / name).write_bytes(PHOTO)
+            (folder / "link").symlink_to("/etc")
+            await eventually(
+                lambda: all(photo(one).exists() and photo(one).read_bytes() == PHOTO for one in (b, c))
+            )
+            c.given_bytes = 1_500_000
+            await eventually(lambda: not photo(c).exists())
+            await restart(b)
+            flip(photo(b), 70_000)
+            await a.feed(b, c)
+            await eventually(lambda: photo(b).read_bytes() == PHOTO)
+            monkeypatch.setattr(standby, "EVERY_S", 1000)
+            (folder / "gone").unlink()
+            (folder / "cut").write_bytes(PHOTO[:5])
+        await a.reached(b)
+        await b.hold(c)
+        inode, before = photo(b).stat().st_ino, b.seat.head
+        async with really_followed(b) as (folder, confirmed):
+            await confirmed()
+            assert sorted(path.name for path in folder.parent.glob("*/*")) == ["cut", "link", "photo"]
+            assert (folder / "photo").stat().st_ino == inode and (folder / "cut").read_bytes() == PHOTO[:5]
+        assert b.seat.head == before

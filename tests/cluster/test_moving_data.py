@@ -1,0 +1,56 @@
+"""The notes of a wiki go with it through all that moves it: an update, a crash of the agent, a death, a drain."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+from computers import Computer, located
+from notes import GIVES, Town, town_of
+from patience import eventually
+
+from colla.model.service import Keeps
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.slow]
+
+
+async def serving(town: Town, but: str = "") -> tuple[Computer, str]:
+    """Where the wiki runs, as another replica than that one, once it has taken more notes and is seen to have lost none."""
+
+    async def found() -> tuple[Computer, str] | None:
+        places = await located(town.living[-1], "wiki")
+        return next(
+            ((one, places[one.name]) for one in town.living if places.get(one.name, but) != but), None
+        )
+
+    computer, replica = await eventually(found, "the wiki runs")
+    await town.written(computer)
+    await town.more(10)
+    assert not await town.lost(computer)
+    return computer, replica
+
+
+async def test_nothing_is_lost_on_the_way(tmp_path: Path) -> None:
+    async with town_of(tmp_path, 3) as town, town.writing(town.computers, 0.2):
+        await town.offer(Keeps())
+        _, replica = await serving(town)
+
+        await town.offer(Keeps(), env={"VERSION": "2"})
+        writer, replica = await serving(town, but=replica)
+
+        assert writer.process is not None
+        writer.process.kill()
+        writer.process.wait()
+        await writer.up()
+        await town.written(writer)
+        writer, replica = await serving(town)
+
+        writer.unplug()
+        shutil.rmtree(writer.folder)
+        writer, replica = await serving(town, but=replica)
+
+        await writer.ask(lambda client: client.contribute(msgspec.structs.replace(GIVES, draining=True)))
+        assert (await serving(town, but=replica))[0] is not writer
+        assert not [one.name for one in town.computers if "Traceback" in one.log_tail(10_000)]
