@@ -71,7 +71,7 @@ PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
 CREATE TABLE items (path BLOB, page INT, born INT, died INT, value BLOB, content INT, PRIMARY KEY (path, page, born)) WITHOUT ROWID;
 CREATE INDEX births ON items (born);
 CREATE INDEX deaths ON items (died) WHERE died IS NOT NULL;
-CREATE INDEX beginnings ON items (value) WHERE page = 0;
+CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` each query for a page is planned anew.
 CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
 CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
 CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
@@ -500,7 +500,7 @@ class Store:
         if not base or not entry.size:
             return b""
         query = (
-            f"SELECT path FROM items INDEXED BY beginnings WHERE page = 0 AND value = ?2 AND {_SEEN} LIMIT 1"
+            f"SELECT path FROM items INDEXED BY beginnings WHERE NOT page AND value = ?2 AND {_SEEN} LIMIT 1"
         )
         return self._one(query, base, self._row(version, entry.path, 0)[1]) or b""
 
