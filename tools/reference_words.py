@@ -121,6 +121,7 @@ NOTICES = {
     "copies_remade": "An object had too few copies; more are being made.",
     "database_corrupt": "The database was damaged; what could be read of it was kept, and the group sends what is missing.",
     "disk_full": "This computer's disk is full: its node only reads until there is room.",
+    "branched": "Two states of a service's data had parted; the one that lost is kept as a branch.",
     "data_damaged": "A page of a service's data is damaged on this disk, and no other seat that is here has it.",
     "data_nearly_full": "A service keeps 80 % of what it may.",
     "data_trouble": "Something that a program writes is not saved; the text says what, and what to do.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -54,3 +55,32 @@ async def test_nothing_is_lost_on_the_way(tmp_path: Path) -> None:
         await writer.ask(lambda client: client.contribute(msgspec.structs.replace(GIVES, draining=True)))
         assert (await serving(town, but=replica))[0] is not writer
         assert not [one.name for one in town.computers if "Traceback" in one.log_tail(10_000)]
+
+
+async def test_a_program_is_followed_again_after_a_crash_and_its_successor_finds_large_files_ready(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "wiki" / "data").mkdir(parents=True)
+    (tmp_path / "wiki" / "data" / "film").write_bytes(film := os.urandom(4096) * 9000)
+    async with town_of(tmp_path, 1) as town, town.writing(town.computers, 0.2):
+        await town.offer(Keeps(writes="consistent"))
+        first, replica = await serving(town)
+        assert first.process is not None
+        first.process.kill()
+        first.process.wait()
+        await first.up()
+        assert await serving(town) == (first, replica)
+
+        second = await town.add()
+        await second.up()
+        (inode,) = await eventually(
+            lambda: [
+                one.stat().st_ino
+                for one in second.folder.glob("seats/*/standby/*/*")
+                if one.stat().st_size == len(film)
+            ]
+        )
+        await first.ask(lambda client: client.contribute(msgspec.structs.replace(GIVES, draining=True)))
+        assert (await serving(town, but=replica))[0] is second
+        (laid,) = second.folder.glob("seats/*/live/data/film")
+        assert laid.stat().st_ino == inode and laid.read_bytes() == film

@@ -109,6 +109,12 @@ def test_a_service_that_runs_three_times_begins_to_keep_data() -> None:
     assert len(wiki.having("voter")) == 3
 
 
+def test_data_near_their_limit_are_told_of() -> None:
+    wiki = Kept(group_of(2), bytes_max=25_000)
+    wiki.group.run(2.0)
+    assert "% of what it may" in wiki.status().advice[-1]
+
+
 def test_who_deploys_may_give_nothing_and_is_the_witness() -> None:
     group = group_of(3)
     group[0].contribute(GIVES_NOTHING)

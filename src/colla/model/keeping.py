@@ -13,10 +13,17 @@ COUNT_MAX = 2**62
 SENTENCE_CHARS_MAX = 600
 BRANCHES_TOLD_MAX = 32
 """Branches of one seat that others are told of: the newest."""
+NEARLY_FULL = 0.8
+"""From this share of what a service may keep on, people are told."""
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 Sentence = Annotated[str, Meta(max_length=SENTENCE_CHARS_MAX)]
 Writes = Literal["consistent", "available"]
+
+
+def nearly_full(share: float) -> str:
+    """What they are told."""
+    return f"it keeps {share * 100:.0f} % of what it may: delete something, or raise `bytes_max` in [keeps] and deploy again"
 
 
 class PenBallot(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 import psutil
 
-from colla.environments.bridge.changes import FILE, FOLDER, Ended, Entry, Pages
+from colla.environments.bridge.changes import FILE, FOLDER, READY, Ended, Entry, Pages, ready_name
 from colla.environments.conformance.node_side import NodeSide
 from colla.environments.conformance.subject import ANSWER_S, PATIENCE_S, Subject
 from colla.environments.protocol import (
@@ -434,9 +434,11 @@ async def labels(subject: Subject) -> None:
 
 @rule("follow")
 async def follow(subject: Subject) -> None:
-    """A program that keeps data starts only once they are laid. Its follower answers marks, compares by hash with whoever comes
+    """A program that keeps data starts only once they are laid, also from files that lie ready. Its follower answers marks, compares by hash with whoever comes
     anew, and says when the program has ended. The folder outlives the replica, and goes only if that is asked for."""
     kept, note = subject.base / "kept", b"data/note"
+    (kept / READY.decode()).mkdir(mode=0o700, parents=True)
+    (kept / READY.decode() / ready_name(note)).write_bytes(b"here")
     for asked in (False, True):
         node = NodeSide(PATIENCE_S)
         node.apply([Entry(b"data", FOLDER, 0o755), Entry(note, FILE, size=4), Pages(note, 0, b"here")])
@@ -445,7 +447,7 @@ async def follow(subject: Subject) -> None:
         socket = await subject.client.follow(spec.replica_id)
         expect((await subject.client.wait(spec.replica_id, STILL_S)).phase, "starting", "its phase before")
         with closing(node):
-            await asyncio.to_thread(node.connect, socket)
+            await asyncio.to_thread(node.connect, socket, ready=not asked)
             await subject.event(spec.replica, ReplicaReady)
             expect(await asyncio.to_thread(node.mark), "", "the problem of a mark")
             expect(node.pages_bytes, 4, "bytes that have changed, those that were laid included")

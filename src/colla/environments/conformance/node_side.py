@@ -24,8 +24,8 @@ class NodeSide:
         self._patience_s = patience_s
         self._marks = 0
 
-    def connect(self, path: str) -> None:
-        """Lay the state, or compare it; an empty one is fresh."""
+    def connect(self, path: str, *, ready: bool = False) -> None:
+        """Lay the state, or compare it; an empty one is fresh. `ready`: its files lie in `changes.READY`."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._patience_s)
         self._socket.connect(path)
@@ -39,7 +39,8 @@ class NodeSide:
             return
         while not theirs.take(self._next()):
             pass
-        for change in changes.differences(theirs, ours, self._read) if self.entries else ():
+        told = list(ours.messages())[:-1] if ready else changes.differences(theirs, ours, self._read)
+        for change in told if self.entries else ():
             self._socket.sendall(changes.encode(change))
         self._socket.sendall(changes.encode(changes.Go(fresh=not self.entries)))
 

@@ -181,14 +181,14 @@ class Following:
                 raise Malformed("no greeting")
             await seat.run(seat.store.discard)
             await seat.settle()
+            unmended, listed = seat.unmended, set(damaged := seat.store.damaged)
             ready, seat.ready = seat.ready, None
             if hello.laid:
                 await self._say(connection, (await seat.inventory(seat.head, own=True)).messages())
             else:
                 await self._lay(connection, seat.head, ready=ready == seat.head)
             # A page that no other seat has is still in the program's folders: the next comparison brings it.
-            unmended = seat.unmended
-            damage = seat.until(lambda: seat.unmended != unmended)
+            damage = seat.until(lambda: seat.unmended != unmended and set(damaged) - listed)
             await until_one_ends(self._listen(connection, ballot), self._send_marks(connection), damage)
         finally:
             connection.socket.close()

@@ -26,7 +26,16 @@ from colla.core.contract.events import Event, SeatBroke, SeatChanged, SegmentKep
 from colla.environments.bridge.changes import Change, Inventory, Malformed
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short
-from colla.model.keeping import BRANCHES_TOLD_MAX, NO_PEN, Branch, Door, Position, SeatContents
+from colla.model.keeping import (
+    BRANCHES_TOLD_MAX,
+    NEARLY_FULL,
+    NO_PEN,
+    Branch,
+    Door,
+    Position,
+    SeatContents,
+    nearly_full,
+)
 from colla.node.chores import Chores
 from colla.node.data import wire
 from colla.node.data.store import EMPTY, PageDamaged, PageName, Planned, Ruined, Store, Version, failures
@@ -43,7 +52,7 @@ VERIFY_AFTER_S, VERIFY_EVERY_S = 30.0, 7 * 86400.0
 VERIFY_SHARE = 0.1
 """Of the time, while all pages are read."""
 MEND_S = 5.0
-WARN_AT, WARN_AGAIN_BELOW = 0.8, 0.7
+WARN_AGAIN_BELOW = 0.7
 
 T = TypeVar("T")
 BROKEN_OFF = (OSError, Malformed, CollaError)
@@ -421,10 +430,9 @@ class Seat:
     def _warn(self) -> None:
         if self.role == "writes" and (bytes_max := self.around.bytes_max(self.service)):
             share = self.head.tally.size_bytes / bytes_max
-            if share >= WARN_AT and not self._warned:
-                text = f"It keeps {share * 100:.0f} % of what it may. Delete something, or raise `bytes_max` in [keeps] and deploy again."
-                self.around.tell(Notice("data_nearly_full", text, self.service))
-            self._warned = share >= (WARN_AGAIN_BELOW if self._warned else WARN_AT)
+            if share >= NEARLY_FULL and not self._warned:
+                self.around.tell(Notice("data_nearly_full", nearly_full(share), self.service))
+            self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
 
     async def _keep_verifying(self) -> None:
         pause_s = VERIFY_AFTER_S

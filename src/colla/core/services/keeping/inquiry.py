@@ -22,7 +22,7 @@ from colla.core.services.keeping.messages import Charter, DataAnswer, DataQuery,
 from colla.core.services.keeping.requests import DescribeData
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
-from colla.model.keeping import NOWHERE, SENTENCE_CHARS_MAX, DataStatus, SeatStatus
+from colla.model.keeping import NEARLY_FULL, NOWHERE, SENTENCE_CHARS_MAX, DataStatus, SeatStatus, nearly_full
 from colla.model.service import SEATS_MAX, Service
 
 NAMED_MAX = 3
@@ -228,6 +228,8 @@ class Inquiry:
             return msgspec.structs.replace(status, deleted_ms=deleted_ms)
         trouble = held.closed if holder else lacking_text(self._setting, service, standings)
         advice = self._advice(service, charter, having) if charter and not trouble else []
+        share = held.standing.contents.size_bytes / max(1, service.specification.keeps.bytes_max)
+        advice += [nearly_full(share)] if share >= NEARLY_FULL else []
         return msgspec.structs.replace(status, trouble=trouble, advice=tuple(advice))
 
     def _advice(self, service: Service, charter: Charter, having: list[NodeId]) -> list[str]:
