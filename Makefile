@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos chaos-data lies paper scale hunt soak lock clean
+.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos chaos-data lies paper scale hunt soak faithful lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -78,6 +78,9 @@ hunt: $(INSTALLED) ## thousands of small worlds of membership changes under part
 
 soak: $(INSTALLED) ## an hour of real nodes under random faults and silent connections (ARGS="--minutes 5")
 	@$(BIN)/python benchmarks/_soak.py $(ARGS)
+
+faithful: $(INSTALLED) ## start each app of a catalogue with stub images and compare with its file; resumes (ARGS="ghost n8n")
+	@PYTHONPATH=tests/support nice -n 19 $(BIN)/python tools/faithful.py $(ARGS)
 
 lock: $(INSTALLED) ## resolve requirements.lock again after a change of pyproject.toml (UPGRADE=1: newest versions)
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)

@@ -1,26 +1,16 @@
-# Two services. `colla deploy compose.yaml` takes their images from this computer's Podman or Docker; build.sh makes them.
+name: garden
 services:
   garden:
-    image: localhost/colla-garden
+    build: {args: [PART=garden]}
     ports: ["8080"]
-    configs:
-      - {source: beds, target: /www/beds.txt}
-    deploy:
-      replicas: 2
-      resources:
-        limits: {cpus: "0.25", memory: 64M, pids: 32}
-    depends_on: [dice]
+    volumes: ["./garden/beds.txt:/www/beds.txt:ro"]
+    depends_on:
+      dice: {condition: service_healthy}
+    mem_limit: 64M
   dice:
-    image: localhost/colla-dice
+    build: {args: [PART=dice]}
     environment:
-      SIDES: 20
-    ports: ["8080"]
+      SIDES: ${SIDES:-20}
     healthcheck:
-      test: ["CMD", "wget", "-q", "-O-", "http://localhost/health"]
-      start_period: 60s
-    deploy:
-      replicas: 2
-      resources:
-        limits: {cpus: "0.25", memory: 64M, pids: 32}
-configs:
-  beds: {file: garden/beds.txt}
+      test: [CMD, /bin/busybox, wget, -qO-, "http://127.0.0.1:8080/health"]
+    mem_limit: 64M

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -79,27 +80,29 @@ async def asked(computer: Computer, service: str, path: str) -> tuple[int, str]:
 async def both_answer(computer: Computer) -> bool:
     status, page = await asked(computer, "garden", "/")
     planted, beds = await asked(computer, "garden", "/beds.txt")
-    rolled, number = await asked(computer, "dice", "/cgi-bin/roll")
+    rolled, number = await asked(computer, "garden", "/cgi-bin/roll")
     if status != 200 or planted != 200 or rolled != 200:
         return False
-    assert "tomatoes" in beds, "configs of the Compose file are there"
+    assert "tomatoes" in beds, "what the Compose file mounts is there"
     assert "Who waters it today?" in page
     assert 1 <= int(number) <= 20
     return True
 
 
-async def test_two_containers_survive_the_loss_of_a_computer(group: list[tuple[Computer, Engine]]) -> None:
+async def test_two_containers_survive_the_loss_of_a_computer(
+    group: list[tuple[Computer, Engine]], tmp_path: Path
+) -> None:
     (first, engine), (second, _) = group
-    await engine.run("sh", str(EXAMPLE / "build.sh"), "podman")
-    deploy = ["deploy", str(EXAMPLE / "compose.yaml"), "--home", str(first.home), "--timeout", "240"]
+    shutil.copy(oci.BUSYBOX, folder := shutil.copytree(EXAMPLE, tmp_path / "example"))
+    deploy = ["deploy", str(folder), "--copies", "2", "--home", str(first.home), "--timeout", "240"]
     await engine.run(sys.executable, "-m", "colla", *deploy)
 
     async def two_of_each() -> bool:
-        return all([len(await located(second, name)) == 2 for name in ("garden", "dice")])
+        return len(await located(second, "garden")) == 2
 
     await eventually(two_of_each, "two replicas of each run")
     await eventually(lambda: both_answer(second), "both answer")
-    rolled = {(await asked(second, "dice", "/cgi-bin/roll"))[1] for _ in range(40)}
+    rolled = {(await asked(second, "garden", "/cgi-bin/roll"))[1] for _ in range(40)}
     assert len(rolled) > 3
     first.unplug()
     await eventually(lambda: both_answer(second), "both answer on the computer that is left")

@@ -211,10 +211,11 @@ IDLE_MARGIN_S = 1.0
 class Connection(Conversation):
     """An open connection to one replica, for one asker."""
 
-    __slots__ = ("asks", "idle_until", "replica", "served")
+    __slots__ = ("asks", "idle_until", "port", "replica", "served")
 
-    def __init__(self, stream: ByteStream, replica: ReplicaId, asks: Asks) -> None:
+    def __init__(self, stream: ByteStream, replica: ReplicaId, asks: Asks, port: int | None) -> None:
         super().__init__(stream)
+        self.port = port
         self.asks = asks
         self.replica = replica
         self.served = 0
@@ -237,11 +238,11 @@ class ConnectionPool:
         self._aborting: set[asyncio.Task[None]] = set()
         self._closed = False
 
-    def take(self, replica: ReplicaId, asks: Asks) -> Connection | None:
+    def take(self, replica: ReplicaId, asks: Asks, port: int | None = None) -> Connection | None:
         """The idle connection of this asker to this replica that was used last, if there is one."""
         idle = self._idle.get(replica, [])
         for connection in reversed(idle):
-            if connection.asks == asks:
+            if connection.asks == asks and connection.port == port:
                 break
         else:
             return None
@@ -254,10 +255,12 @@ class ConnectionPool:
             return None
         return connection
 
-    async def open(self, location: ReplicaLocation, service: ServiceId, asks: Asks) -> Connection:
+    async def open(
+        self, location: ReplicaLocation, service: ServiceId, asks: Asks, port: int | None = None
+    ) -> Connection:
         """A fresh connection. Raises `TunnelError`."""
-        stream = await self._tunnels.open(location.node, service, location.replica, asks)
-        return Connection(stream, location.replica, asks)
+        stream = await self._tunnels.open(location.node, service, location.replica, asks, port)
+        return Connection(stream, location.replica, asks, port)
 
     def give_back(self, connection: Connection) -> None:
         """Keep the connection for later if it may carry another request, else abort it."""
@@ -354,7 +357,18 @@ class UploadFailed(ConnectionError):
 class Parcel:
     """A request as replicas get it. `body` is whole and small, or else `upload` streams it."""
 
-    __slots__ = ("asks", "body", "head", "method", "name", "replayable", "translation", "upgrade", "upload")
+    __slots__ = (
+        "asks",
+        "body",
+        "head",
+        "method",
+        "name",
+        "port",
+        "replayable",
+        "translation",
+        "upgrade",
+        "upload",
+    )
 
     def __init__(
         self,
@@ -372,6 +386,7 @@ class Parcel:
     ) -> None:
         self.asks = asks
         self.method = method
+        self.port: int | None = None
         self.translation = translation
         self.head = encode_request(method, target, translation.request(headers) if translation else headers)
         self.name = name
@@ -534,7 +549,11 @@ class Attempt:
             self._bell()
 
     async def _exchange(self) -> None:
-        connection = None if self._fresh else self._pool.take(self.location.replica, self._parcel.asks)
+        connection = (
+            None
+            if self._fresh
+            else self._pool.take(self.location.replica, self._parcel.asks, self._parcel.port)
+        )
         head: AnswerHead | None = None
         if connection is not None:
             self._connection, self.reused = connection, True
@@ -547,7 +566,9 @@ class Attempt:
                 self._pool.discard(connection)
                 self._connection, self.reused, self.phase = None, False, Phase.OPENING
         if head is None:
-            connection = await self._pool.open(self.location, self.service, self._parcel.asks)
+            connection = await self._pool.open(
+                self.location, self.service, self._parcel.asks, self._parcel.port
+            )
             self._connection = connection
             head = await self._ask(connection)
         assert connection is not None
@@ -700,6 +721,7 @@ class Courier:
 
         Raises `Undelivered`.
         """
+        parcel.port = located.port
         if located.keeps and parcel.method not in ONLY_READING:
             # Even a PUT: repeated after a takeover, it could undo what somebody else has written since.
             parcel.replayable = False
@@ -901,6 +923,8 @@ class _Trip:
             self._blame(attempt)
 
     def _blame(self, attempt: Attempt) -> None:
+        if self._parcel.port is not None:
+            return  # Its endpoint may be well.
         courier, replica = self._courier, attempt.location.replica
         courier.health.failed(replica, self._loop.time())
         courier.pool.forget(replica)

@@ -736,10 +736,9 @@ LOG_EVERY_S = 10.0
 """The same failure is logged once in so many seconds, with the number of those in between."""
 QUESTIONS_MAX = 16
 """How many names are asked of the group at once; others count as unknown until one is answered."""
-LOOK_S = 3.0
-LOOKED_S = 30.0
+LOOK_S = 5.0
 REDIRECTS_MAX = 4
-"""How long a front page is waited for to see its links, how long that is remembered, and how far it is followed."""
+"""How long a front page is waited for to see its links, and how far it is followed."""
 
 ENTER_PATH = "/.colla/enter"
 """Where a browser shows the code for which it gets a session. No program ever sees it."""
@@ -794,7 +793,6 @@ class Gateway:
         self._clients: dict[Door, _Clients] = {}
         self._unknown: OrderedDict[str, float] = OrderedDict()
         self._questions = 0
-        self._looked: dict[str, bool] = {}
         self._logged: dict[str, tuple[float, int]] = {}
 
     async def listen(self, door: Door) -> int:
@@ -861,16 +859,12 @@ class Gateway:
         located = self._resolver.locate(host_name)
         if located is None or not located.home or not located.locations:
             return False
-        if host_name not in self._looked:
-            self._looked[host_name] = False
-            asyncio.get_running_loop().call_later(LOOKED_S, self._looked.pop, host_name)
-            try:
-                async with asyncio.timeout(LOOK_S):
-                    page = await self._front_page_of(located, located.home)
-                self._looked[host_name] = links_to(located.home, page)
-            except (Undelivered, OSError) as error:
-                _log.debug("the front page of %s was not seen: %r", host_name, error)
-        return self._looked[host_name]
+        try:
+            async with asyncio.timeout(LOOK_S):
+                return links_to(located.home, await self._front_page_of(located, located.home))
+        except (Undelivered, OSError) as error:
+            _log.debug("the front page of %s was not seen: %r", host_name, error)
+            return False
 
     async def _front_page_of(self, located: Located, home: str) -> bytes:
         """Its beginning. Raises `Undelivered`, `ConnectionError`."""

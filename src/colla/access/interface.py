@@ -130,6 +130,8 @@ class Located(msgspec.Struct, frozen=True):
     """The address at which its program believes itself."""
     ports: tuple[Port, ...] = ()
     """The ways into its containers."""
+    port: int | None = None
+    """The place among them of the one that was asked for, as `PORT.SERVICE`; None for its endpoint."""
 
 
 class ListedService(msgspec.Struct, frozen=True):

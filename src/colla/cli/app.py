@@ -40,6 +40,7 @@ In a pipe, lists are lines with columns separated by tabs; --json answers in JSO
 MODULES = {
     "members": "group invite members nodes status audit tickets revoke rename adopt delegate member node",
     "services": "deploy services show activate deactivate runs-on scale eliminate rm logs stats why",
+    "apps": "apps",
     "secret": "secret",
     "use": "dashboard open locate exec forward",
     "passes": "pass",

@@ -16,7 +16,7 @@ from colla.client.client import Client
 from colla.client.compose.project import Project, project_name, read_compose, room_bytes, staged_project
 from colla.client.compose.reading import Circumstances
 from colla.client.deploying import DeployPlan
-from colla.client.types import Question
+from colla.client.types import Question, RoomRequest
 from colla.model.errors import CollaError
 
 ASKED_MAX = 8
@@ -25,9 +25,11 @@ ASKED_MAX = 8
 
 @asynccontextmanager
 async def composed(
-    here: Here, client: Client, path: Path, known: Circumstances
+    here: Here, client: Client, path: Path, known: Circumstances, *, waiting: bool
 ) -> AsyncIterator[tuple[DeployPlan, dict[str, str]]]:
-    """The plan with its images, and the secrets to be set with it. Raises `CollaError` as `read_compose` and `staged_project`."""
+    """The plan with its images, and the secrets to be set with it. Who is `waiting` for it to run hears of no room first.
+
+    Raises `CollaError` as `read_compose` and `staged_project`."""
     if known.said.command or known.said.environment not in (None, "container"):
         text = "A Compose file says itself what is run, and how."
         raise CollaError("bad_option", text, "Leave --command and --environment out.")
@@ -38,6 +40,8 @@ async def composed(
         project = read_compose(path, known)
     project.check_answered()
     _describe(here, project)
+    if waiting:
+        await client.check_room(RoomRequest(project.plan.specification))
     with ExitStack() as staging:
         with here.out.progress(f"{project.plan.specification.name}: getting its images") as progress:
             plan = staging.enter_context(staged_project(project, progress.update))

@@ -271,7 +271,10 @@ async def deploy_compose(
     """Deploy a Compose file as one household."""
     from colla.cli.compose import composed
 
-    async with here.client() as client, composed(here, client, path, known) as (plan, secrets):
+    async with (
+        here.client() as client,
+        composed(here, client, path, known, waiting=wait_s is not None) as (plan, secrets),
+    ):
         await _deploy(here, client, plan, wait_s, secrets, watch_s)
 
 
@@ -627,6 +630,8 @@ async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False)
         here.out.say(f"{line[0].upper()}{line[1:]}.")
     if not here.out.json:
         _show_failures(here, report)
+    for text in report.advice:
+        here.out.note(text)
 
 
 def _show_failures(here: Here, report: WhyReport) -> None:

@@ -235,9 +235,10 @@ class Client:
         """One service with fresh locations. Raises `CollaError("not_found")`."""
         return await self._call("GET", f"services/{_quoted(name)}", types.ServiceReport)
 
-    async def why(self, name: str) -> types.WhyReport:
-        """Why the replicas of the service run where they run."""
-        return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport)
+    async def why(self, name: str, *, advice: bool = False) -> types.WhyReport:
+        """Why the replicas of the service run where they run. For `advice` its front page is looked at."""
+        query = {"advice": "true"} if advice else None
+        return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport, query=query)
 
     async def check_room(self, request: types.RoomRequest) -> None:
         """Raises `CollaError("no_room")`, with each computer's reason, if none that is here would take the service."""

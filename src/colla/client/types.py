@@ -226,6 +226,12 @@ class RoomRequest(msgspec.Struct, frozen=True):
     object_bytes: int = 0
 
 
+class WhyRequest(msgspec.Struct, frozen=True):
+    """With `advice` the service's front page is asked for, to see whether a domain would help."""
+
+    advice: bool = False
+
+
 class WhyReport(msgspec.Struct, frozen=True):
     """Why replicas run where they run, and what is missing."""
 
@@ -242,6 +248,8 @@ class WhyReport(msgspec.Struct, frozen=True):
     """On each computer the first and the last of the version that failed there last; the oldest first."""
     serving: tuple[int, ...] = ()
     """The version of each replica that answers."""
+    advice: tuple[str, ...] = ()
+    """What would make it work better."""
 
 
 class ForecastReport(msgspec.Struct, frozen=True):
@@ -358,6 +366,10 @@ class DroppedRequest(msgspec.Struct, frozen=True):
 
     name: str = ""
     replace: bool = False
+    values: dict[str, str] = {}
+    internet: bool = False
+    memory_bytes: int = 0
+    """These three for a Compose file: its variables, whether it may reach out, and what it may use."""
 
 
 class ScaleRequest(msgspec.Struct, frozen=True):

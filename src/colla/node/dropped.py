@@ -21,6 +21,8 @@ from urllib.parse import quote
 import msgspec
 
 from colla.client import types
+from colla.client.compose import find_compose
+from colla.client.compose.reading import Circumstances
 from colla.client.deploying import (
     BUILT_FOLDERS,
     COMPOSE_NAMES,
@@ -38,6 +40,7 @@ from colla.node.api.routes import Call, NodeParts
 from colla.node.api.services import deploy
 from colla.node.durable_files import disk_errors
 from colla.node.files import PutOrder, is_left_out
+from colla.node.installing import Installed, Installing, said_by
 
 FOLDER: Final = "dropped"
 FILES_MAX: Final = 20_000
@@ -78,6 +81,7 @@ class Dropped:
         self._heaps: dict[str, Heap] = {}
         self._clearing = asyncio.Lock()
         self._cleared = False
+        self.installing = Installing(node)
 
     async def take(self, heap_id: str, parts: list[str], pieces: AsyncIterator[bytes]) -> types.Done:
         """Write one file, named by the parts of its path. Raises `CollaError`: `bad_request`, `too_large`, `disk_full`."""
@@ -103,12 +107,17 @@ class Dropped:
                     await asyncio.to_thread(file.write, piece)
         return types.Done()
 
-    async def deploy(self, heap_id: str, body: types.DroppedRequest) -> types.WrittenAnswer:
+    async def deploy(self, heap_id: str, body: types.DroppedRequest) -> types.WrittenAnswer | Installed:
         """Deploy what was dropped under this id, and forget it. Raises `CollaError` as `plan_deploy` and the API."""
         heap = self._heaps.pop(heap_id, None)
         if heap is None:
             raise CollaError("not_found", "Nothing was dropped.", "Drop it again.")
         try:
+            if file := await asyncio.to_thread(_compose_in, heap.folder):
+                said = said_by(msgspec.structs.replace(body, name=name_like(body.name) or SEVERAL))
+                return await self.installing.install(
+                    file, Circumstances(said, within=heap.folder), replacing=body.replace
+                )
             return await self._deploy(heap.folder, body)
         finally:
             await asyncio.to_thread(shutil.rmtree, heap.folder, ignore_errors=True)
@@ -155,6 +164,11 @@ class Dropped:
             done.stored.object.hex(), done.stored.content_bytes, held
         )
         return await deploy(Call(self._node, request, {}))
+
+
+def _compose_in(folder: Path) -> Path | None:
+    inside = list(folder.iterdir())
+    return find_compose(inside[0] if len(inside) == 1 else folder)
 
 
 def recognise(folder: Path, name: str = "") -> DeployPlan:

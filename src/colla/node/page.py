@@ -3,7 +3,7 @@
 Static files, and below `/api/` those routes of the local API that the page needs. That it is the member who asks, and no page of
 another service, was seen to by the gateway. Invariants:
 
-- What the page cannot do nobody can do through it: `ASKED` names all routes there are. None takes a path of this computer or a command.
+- What the page cannot do nobody can do through it: `ASKED`, `DROPPED` and `SHELF` name all routes there are. None takes a path of this computer or a command.
 - A request to the API needs a header that a page of another origin cannot send without asking first, which it does in vain, and is
   refused where the browser says that another site had a part in it, be it a link.
 - Files are found by name among those that were there at the start; no path is ever put together from what somebody asks for.
@@ -35,6 +35,8 @@ FILES: Final = Path(colla.__file__).parent / "page"
 API: Final = "/api/"
 DROPPED: Final = "dropped"
 """`PUT /api/dropped/ID/PATH` brings one file, `POST /api/dropped/ID` deploys what came."""
+SHELF: Final = "shelf"
+"""Below it: the apps of the shelf, and installing them (`node/installing.py`)."""
 ASKING_HEADER: Final = "X-Colla-Page"
 TYPES: Final = {
     ".html": "text/html",
@@ -85,7 +87,7 @@ ASKED: Final = frozenset(
 """What the page may ask of the node, as routes of the local API."""
 
 
-def _json(value: msgspec.Struct) -> web.Response:
+def _json(value: object) -> web.Response:
     return web.Response(body=msgspec.json.encode(value), content_type="application/json")
 
 
@@ -131,6 +133,8 @@ class Page:
             return _json(await self._dropping().take(parts[1], parts[2:], request.content.iter_any()))
         if parts[0] == DROPPED and len(parts) == 2 and request.method == "POST":
             return await self._carried_out(self._deployed(request, parts[1]))
+        if parts[0] == SHELF:
+            return await self._carried_out(self._shelved(request, parts[1:]))
         route, variables = self._find(request.method, parts)
         work = serve(self._node, route, request, variables)
         return await (work if request.method == "GET" else self._carried_out(work))
@@ -146,6 +150,9 @@ class Page:
     async def _deployed(self, request: web.BaseRequest, heap_id: str) -> web.StreamResponse:
         body = msgspec.json.decode(await request.read(), type=types.DroppedRequest)
         return _json(await self._dropping().deploy(heap_id, body))
+
+    async def _shelved(self, request: web.BaseRequest, parts: list[str]) -> web.StreamResponse:
+        return _json(await self._dropping().installing.answer(request.method, parts, await request.read()))
 
     def _find(self, method: str, parts: list[str]) -> tuple[Route[Any, Any], dict[str, str]]:
         for route, names in self._routes:

@@ -79,7 +79,17 @@ class NodeResolver:
 
     def locate(self, host_name: str) -> Located | None:
         service = self._find(host_name)
-        return self._located(service) if service is not None else None
+        return self._located(service) if service is not None else self._at_port(host_name)
+
+    def _at_port(self, host_name: str) -> Located | None:
+        """`PORT.SERVICE` is for members alone: beside a public service stand tools that ask for no password."""
+        number, _, name = host_name.partition(".")
+        if not number.isdigit() or (service := self._find(name)) is None:
+            return None
+        for at, port in enumerate(service.specification.ports):
+            if port.protocol != "udp" and str(port.published or port.number) == number:
+                return msgspec.structs.replace(self._located(service), port=at, public=False, home=None)
+        return None
 
     def locate_domain(self, domain: str) -> Located | None:
         services = self._core().catalogue.services()

@@ -2,6 +2,7 @@
 
 import { ask, name } from './api.js'
 import { Failure, useAction } from './parts.js'
+import { Allowance, answers, Installed, like, Questions, Shelf } from './shelf.js'
 import { sizeText, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 
@@ -35,7 +36,10 @@ const called = files => {
   const text = tops.length === 1 ? (files[0].path.includes('/') ? tops[0] : tops[0].replace(/\.[^.]*$/, '')) : 'files'
   return like(text)
 }
-const like = text => text.toLowerCase().replace(/[^a-z0-9]+/g, '-').replace(/^-|-$/g, '').slice(0, 63)
+const isCompose = files => files.some(one => /^([^/]+\/)?(docker-)?compose\.ya?ml$/.test(one.path)) || (files.length === 1 && /\.ya?ml$/.test(files[0].path))
+
+/** The values that a Compose file lacks: the refusal has a line for each. */
+const lacking = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)].map(([, key, about]) => ({ name: key, about, required: true }))
 
 async function send(files, tell) {
   const id = crypto.randomUUID()
@@ -59,11 +63,15 @@ export function Add({ status, look }) {
   const [share, tell] = useState(null)
   const [over, hover] = useState(false)
   const [empty, lack] = useState(false)
+  const [questions, need] = useState([])
   const folder = useRef(null), single = useRef(null)
-  const [bring, busy, error, done, forget] = useAction(async replace => {
+  const [bring, busy, error, done, forget] = useAction(async (form, replace) => {
     tell(0)
     const id = await send(files, tell)
-    return ask('POST', `dropped/${id}`, { name: title, replace })
+    return ask('POST', `dropped/${id}`, { name: title, replace, ...answers(form) }).catch(refused => {
+      if (refused.code === 'values_missing') need([...questions, ...lacking(refused)])
+      throw refused
+    })
   }, look)
   const have = found => {
     lack(!found.length)
@@ -76,7 +84,8 @@ export function Add({ status, look }) {
     hover(false)
     have(await dropped(event.dataTransfer))
   }
-  const again = () => { forget(); take(null) }
+  const again = () => { forget(); take(null); need([]) }
+  if (done?.generated) return html`<${Installed} ...${{ done, status }} />`
   if (done && files) {
     const service = status.services.find(one => one.name === done.name)
     return html`<h1><em class="good">${words.done(done.name)}</em></h1>
@@ -94,14 +103,15 @@ export function Add({ status, look }) {
           <button type="button" onClick=${() => single.current.click()}>${words.file}</button></div>
         <input ref=${folder} type="file" webkitdirectory hidden onChange=${event => have(chosen(event.target))} />
         <input ref=${single} type="file" multiple hidden onChange=${event => have(chosen(event.target))} />
-      </div>`
-      : html`<form class="card bring" onSubmit=${event => { event.preventDefault(); bring(false) }}>
+      </div><${Shelf} />`
+      : html`<form class="card bring" onSubmit=${event => { event.preventDefault(); bring(event.target, false) }}>
         <p>${words.files(files.length, sizeText(files.reduce((sum, one) => sum + one.file.size, 0)))}</p>
         <label>${words.name}<input name="title" value=${title} required maxlength="63" disabled=${busy} onInput=${event => call(event.target.value)} /></label>
         <p class="soft">${words.nameHint} http://${like(title) || '…'}.localhost:${location.port}/</p>
+        ${isCompose(files) && html`<${Questions} questions=${questions} /><${Allowance} />`}
         ${busy ? html`<p role="status">${share < 100 ? words.sending(share) : words.deploying}</p><progress max="100" value=${share < 100 ? share : undefined}></progress>`
           : html`<div class="buttons"><button class="first">${words.bring}</button>
-            ${error?.code === 'name_taken' && html`<button type="button" onClick=${() => bring(true)}>${words.replace(like(title))}</button>`}
+            ${error?.code === 'name_taken' && html`<button type="button" onClick=${event => bring(event.target.form, true)}>${words.replace(like(title))}</button>`}
             <button type="button" onClick=${again}>${words.other}</button></div>`}
       </form>`}`
 }

@@ -6,6 +6,7 @@ import { Home } from './home.js'
 import { Mine } from './mine.js'
 import { People } from './people.js'
 import { Service } from './service.js'
+import { ShelfApp } from './shelf.js'
 import { Story } from './story.js'
 import { texts } from './texts.js'
 import { html, render, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -24,6 +25,7 @@ const PAGES = {
   people: { show: People, needs: () => ({ members: 'members', tickets: 'tickets', passes: 'passes' }) },
   mine: { show: Mine, needs: () => ({ environments: 'environments' }) },
   add: { show: Add, needs: () => ({}) },
+  app: { show: ShelfApp, needs: () => ({ doing: 'shelf/doing' }) },
 }
 
 const place = () => {
@@ -97,7 +99,7 @@ function App() {
   const { status, trouble } = seen
   const group = status?.node.group_name || 'colla'
   const { show } = PAGES[here.page] || {}
-  const title = here.page === 'service' ? here.about : texts.pages[here.page] || ''
+  const title = here.about || texts.pages[here.page] || ''
   useEffect(() => { document.title = here.page === 'home' ? group : `${title} · ${group}` }, [group, title])
   const fresh = seen.place === here || (seen.place && here.page === seen.place.page && here.about === seen.place.about)
   return html`

@@ -240,6 +240,14 @@ def test_what_lies_beside_the_file_is_content_or_the_beginning_of_data(read: Rea
     assert "./src" in read(text, said=Said(keep=("./src",))).kept
 
 
+def test_a_folder_inside_another_is_a_part_of_it_and_never_moves(read: Read) -> None:
+    both, inner = one("volumes: ['./a/b:/b', './a:/a']"), one("volumes: ['./a/b:/b']")
+    part, whole = programs(read(both))[0].mounts
+    assert part.source == f"{whole.source}/b"
+    for first, then in ((both, inner), (inner, both)):
+        assert programs(read(then, after=read(first)))[0].mounts[0] == programs(read(first))[0].mounts[0]
+
+
 def test_images_are_staged_once_and_nothing_private_with_them(
     read: Read, monkeypatch: pytest.MonkeyPatch
 ) -> None:

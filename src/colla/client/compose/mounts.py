@@ -12,7 +12,7 @@ import itertools
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -73,10 +73,15 @@ class Mounts:
             if one["type"] == "bind"
         ]
         self._inline = {one["source"]: one["content"] for one in binds if isinstance(one.get("content"), str)}
-        self._binds = binds
-        self._to_keep = {_volume_for(one) for one in (*known.said.keep, *texts(own.get("keep")))}
-        for program in known.before.programs if known.before else ():
-            self._to_keep.update(one.source for one in program.mounts if one.kind == "volume")
+        self._written_at: dict[str, list[str]] = {_plain(one["source"]): [] for one in binds if one["source"]}
+        for one in binds:
+            if one["source"] and not flag(one.get("read_only")):
+                self._written_at[_plain(one["source"])].append(text(one.get("target")))
+        programs = known.before.programs if known.before else ()
+        self._kept_before = {one.source.partition("/")[0] for program in programs for one in program.mounts}
+        self._to_keep = self._kept_before | {
+            _volume_for(_plain(one)) for one in (*known.said.keep, *texts(own.get("keep")))
+        }
 
     def of(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[Mount, ...]:
         """Those of one service; of two at one place the later counts."""
@@ -131,7 +136,7 @@ class Mounts:
 
     def _bind(self, source: str, mount: Mount, entry: Table) -> Iterator[Mount]:
         reading, content = self._reading, entry.get("content", self._inline.get(source))
-        source = re.sub("^/+", "/", posixpath.normpath(source))
+        source = _plain(source)
         a_folder = flag(entry.get("is_directory", entry.get("isDirectory")))
         a_file = not a_folder and _A_FILE.fullmatch(source) and _A_FILE.fullmatch(mount.target)
         if content is not None and not a_folder:
@@ -164,38 +169,42 @@ class Mounts:
             yield self._kept(mount, source)
 
     def _kept(self, mount: Mount, source: str) -> Mount:
-        self.kept.setdefault(_volume_for(source), source if source[0] in "/~." else f"./{source}")
-        return replace(mount, source=_volume_for(source))
+        """A folder inside another that is kept is a part of that volume, unless it had its own before."""
+        path = PurePosixPath(source)
+        around = [str(one) for one in (path, *path.parents)]
+        before = [one for one in around if _volume_for(one) in self._kept_before]
+        outer = [one for one in around[1:] if one in self._written_at and self._holds_data(one)]
+        whole = (before or outer[-1:] or around)[0]
+        self.kept.setdefault(_volume_for(whole), whole if whole[0] in "/~." else f"./{whole}")
+        return replace(mount, source=str(_volume_for(whole) / path.relative_to(whole)))
+
+    def _holds_data(self, source: str) -> bool:
+        """Of a folder that has files already, Compose does not say whether those are the program's or its data."""
+        path = PurePosixPath(source)
+        if source[0] in "/~" or any(_volume_for(str(one)) in self._to_keep for one in (path, *path.parents)):
+            return True
+        entries = itertools.islice(self._reading.beside(source).rglob("*"), LOOKED_AT_MAX)
+        inside, written = (
+            [one.name for one in entries if "node_modules" not in one.parts],
+            self._written_at[source],
+        )
+        if not inside or not written:
+            return not inside
+        if any(map(_DATA_INSIDE.fullmatch, inside)):
+            return True
+        if all(re.match(r"/etc/|/docker-entrypoint", one) for one in written):
+            return False
+        return any(map(_DATA.search, (path.name, *written))) or not any(map(_CODE_INSIDE.fullmatch, inside))
 
     def _folder(self, mount: Mount, source: str, path: Path) -> Mount:
-        """One that has files already: Compose does not say whether those are the program's or its data."""
-        written = [
-            text(one.get("target"))
-            for one in self._binds
-            if one["source"] == source and not flag(one.get("read_only"))
-        ]
-        inside = [
-            one.name
-            for one in itertools.islice(path.rglob("*"), LOOKED_AT_MAX)
-            if "node_modules" not in one.parts
-        ]
-        read = all(re.match(r"/etc/|/docker-entrypoint", one) for one in written)
-        named_data = not read and any(map(_DATA.search, (path.name, *written)))
-        data = (
-            named_data
-            or any(map(_DATA_INSIDE.fullmatch, inside))
-            or not (read or any(map(_CODE_INSIDE.fullmatch, inside)))
-        )
         content = self._content(mount, path)
-        if _volume_for(source) in self._to_keep or (written and data):
+        if self._holds_data(source):
             how = "kept as data, which begin with what is there now (every member can read that); later deploys leave them alone"
             self._reading.note(source, how)
             return replace(self._kept(mount, source), seed=content.source)
-        if written:
-            self._reading.note(
-                source,
-                "renewed by each deploy; what the program writes there is lost, unless you name it with --keep",
-            )
+        if self._written_at[source]:
+            how = "renewed by each deploy; what the program writes there is lost, unless you name it with --keep"
+            self._reading.note(source, how)
         return content
 
     def _file(self, mount: Mount, path: Path) -> Mount:
@@ -287,17 +296,13 @@ def _capitals(name: str) -> str:
     return re.sub("[^A-Z0-9]+", "_", name.upper())
 
 
+def _plain(source: str) -> str:
+    return re.sub("^/+", "/", posixpath.normpath(source))
+
+
 def _volume_for(source: str) -> str:
-    """Folders become parts of one volume, so that one inside another still is."""
-    root = "computer" if source.startswith(("/", "~")) else "beside"
-    return _safe(
-        "/".join(
-            [
-                f"{root}.folders",
-                *(one for one in posixpath.normpath(source).split("/") if one not in ("", ".")),
-            ]
-        )
-    )
+    words = re.sub("[^A-Za-z0-9]+", "-", source)[-80:].strip("-") or "folder"
+    return f"{words}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
 
 
 def _safe(path: str) -> str:

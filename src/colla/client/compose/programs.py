@@ -48,7 +48,6 @@ OTHERWISE: Final = {
     "the computer that runs it decides that": "blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_shares"
     " cpu_rt_period cpu_rt_runtime cpuset mem_reservation mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt"
     " isolation userns_mode",
-    "its user has the groups that the image gives it": "group_add",
 }
 """Why keys change nothing here."""
 NO_DEVICES: Final = "no service gets a computer's devices"
@@ -170,6 +169,7 @@ class ProgramReader:
             "command": lambda said: {"command": self._words(said)},
             "entrypoint": lambda said: {"entrypoint": None if said is None else self._words(said)},
             "user": lambda said: {"user": text(said).strip(":")},
+            "group_add": lambda said: {"groups": texts(said)},
             "working_dir": lambda said: {"workdir": text(said)},
             "hostname": lambda said: {"hostname": text(said).rpartition("/")[2].partition(":")[0] or None},
             "read_only": lambda said: {"read_only": flag(said)},

@@ -178,6 +178,8 @@ class _Reader:
                 self.reading.refuse(
                     f"{OWN_KEY}.{key}", "that is for who installs it to say, not for a catalogue"
                 )
+        if self.known.template and (before := self.known.before):
+            own |= {"public": str(before.public), "domains": list(before.domains)}
         return own
 
     def _programs(self) -> tuple[Program, ...]:

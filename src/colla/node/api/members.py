@@ -94,7 +94,9 @@ async def _status(call: Call[None]) -> types.StatusReport:
         if service.conflicts:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes of {kinds}; the later one holds.")
-    return types.StatusReport(await node_report(call), await _nodes(call), services, tuple(warnings))
+    return types.StatusReport(
+        await node_report(call), await computer_reports(call), services, tuple(warnings)
+    )
 
 
 @routes.get("members")
@@ -112,7 +114,7 @@ async def _members(call: Call[None]) -> tuple[types.MemberReport, ...]:
 
 
 @routes.get("nodes")
-async def _nodes(call: Call[None]) -> tuple[types.ComputerReport, ...]:
+async def computer_reports(call: Call[None]) -> tuple[types.ComputerReport, ...]:
     """All nodes of the group."""
     reports = [_computer(call.node, info) for info in call.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))

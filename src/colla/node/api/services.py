@@ -150,7 +150,7 @@ async def _service(call: Call[None]) -> types.ServiceReport:
 
 
 @routes.get("services/{name}/why", "not_found", "inactive", "timeout")
-async def _why(call: Call[None]) -> types.WhyReport:
+async def _why(call: Call[types.WhyRequest]) -> types.WhyReport:
     """Why the replicas of the service run where they run."""
     service = call.service()
     if not service.active:
@@ -183,6 +183,17 @@ async def _why(call: Call[None]) -> types.WhyReport:
         data=tuple(filter(None, (status.trouble, *status.advice))) if status else (),
         failures=await _failures(call, service, found),
         serving=tuple(one.version for one in found.replicas if one.phase in SERVING),
+        advice=await _address_advice(call, service) if call.body.advice else (),
+    )
+
+
+async def _address_advice(call: Call[Any], service: Service) -> tuple[str, ...]:
+    said = service.specification
+    if said.domains or not await call.node.gateway.links_home(call.core.shown_name(service)):
+        return ()
+    return (
+        f"Its pages have absolute links to {said.home}. Gateways mend those for phones, but not what stands in its mails and scripts."
+        f" A domain gives everybody one address: deploy it with --public --domain {said.name}.example.org.",
     )
 
 
@@ -204,7 +215,7 @@ async def _failures(call: Call[Any], service: Service, found: Explanation) -> tu
 
 
 @routes.post("room", "no_room")
-async def _room(call: Call[types.RoomRequest]) -> types.Done:
+async def check_room(call: Call[types.RoomRequest]) -> types.Done:
     """Find out whether a computer that is here would take a service, before its files are stored."""
     core, setting, me = call.core, call.core.setting, call.core.setting.member()
     said = msgspec.structs.asdict(call.body.specification)

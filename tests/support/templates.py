@@ -1,0 +1,476 @@
+"""A catalogue's Compose files held against the containers that colla makes of them.
+
+Every image is one stub, and so is every program that a file names: as a container's first process it listens, and dials the neighbours
+that its variables name; as a health check it says what it was called with. What a file means is worked out here a second time, without
+a line of colla's reader. A key that this does not know is a difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import io
+import json
+import os
+import posixpath
+import re
+import resource
+import shlex
+import shutil
+import tarfile
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import oci
+import yaml
+from container_bench import Bench
+from msgspec.structs import replace
+from patience import eventually
+
+from colla.client import engine
+from colla.client.compose.project import read_compose, staged_project
+from colla.client.deploying import Said
+from colla.client.shelf import App, unpacked
+from colla.environments.container_engine import LIBPOD, container_name
+from colla.environments.household.plan import read_report
+from colla.model.service import Specification
+
+CATALOGUE = Path(
+    os.environ.get("COLLA_TEMPLATES")
+    or Path(__file__).parents[3] / "shared/data/coolify-service-templates.json"
+)
+MISSING = "there is no catalogue: COLLA_TEMPLATES names Coolify's service-templates.json"
+STUB = rb"""#!/.stub/busybox sh
+B=/.stub/busybox
+if [ -e /dev/shm/name ]; then printf '%s\0' "$0" "$@" > /dev/shm/checking; exec $B mv /dev/shm/checking /dev/shm/checked; fi
+set -- $STUB
+echo "$1" > /dev/shm/name
+trap 'exit 0' TERM INT
+for word; do case $word in
+  listen=*) $B httpd -p "${word#*=}" -h /dev/shm;;
+  dial=*) until who=$($B wget -Y off -qO- "http://${word#*=}/name" 2>&-); do $B sleep 0.5; done; echo "$1 $word $who";;
+  end) exit 0;;
+esac; done
+$B sleep 9999 & wait
+"""
+ANSWER = "4242"
+LEFT_OUT = {"labels", "logging"}
+"""Of which `deploy` says that they change nothing."""
+BY_BEHAVIOUR = {"container_name", "networks", "expose", "volumes_from", "cap_drop", "platform", "depends_on"}
+"""Seen by dialling, by the order of starts, or with another key."""
+INNERMOST = re.compile(r"\$\{(\w+)(?::?([-?])([^$}]*))?\}|\$([A-Za-z_]\w*)")
+Table = dict[str, Any]
+
+
+def files() -> dict[str, Table]:
+    """The services of each template, by the name that it has on the shelf."""
+    return {
+        re.sub("[^a-z0-9]+", "-", name.lower()): yaml.load(
+            base64.b64decode(entry["compose"]), yaml.CSafeLoader
+        )["services"]
+        for name, entry in json.loads(CATALOGUE.read_bytes()).items()
+    }
+
+
+def words(said: Any) -> list[str]:
+    return shlex.split(said) if isinstance(said, str) else [scalar(one) for one in said or ()]
+
+
+def scalar(value: Any) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def variables(service: Table) -> dict[str, str | None]:
+    said = service.get("environment") or {}
+    if isinstance(said, list):
+        return {one.split("=")[0].strip(): one.split("=", 1)[1] if "=" in one else None for one in said}
+    return {str(name): None if value is None else scalar(value) for name, value in said.items()}
+
+
+def check_of(service: Table) -> list[str]:
+    check = service.get("healthcheck") or {}
+    test = ["NONE"] if check.get("disable") else check.get("test") or ["NONE"]
+    kind, *rest = ["CMD-SHELL", test] if isinstance(test, str) else words(test)
+    return ["/bin/sh", "-c", *rest] if kind == "CMD-SHELL" else rest
+
+
+def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
+    """With the stub under each name by which one of them starts anything."""
+    paths = {"/bin/sh", "/bin/bash", "/usr/bin/env"}
+    for service in (one for services in templates.values() for one in services.values()):
+        start = (
+            (words(service["entrypoint"]) or words(service.get("command"))) if "entrypoint" in service else []
+        )
+        for name in (*start[:1], *check_of(service)[:1]):
+            paths.add(
+                posixpath.normpath(
+                    posixpath.join(service.get("working_dir", "/") if "/" in name else "/bin", name)
+                )
+            )
+    users = b"root:x:0:0::/:\npostgres:x:70:70::/:\nnobody:x:65534:65534::/:\n"
+    contents = {"/.stub/busybox": oci.BUSYBOX.read_bytes(), "/.stub/start": STUB, "/etc/passwd": users}
+    contents |= {
+        path: STUB for path in sorted(paths) if not any(other.startswith(path + "/") for other in paths)
+    }
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as archive:
+        for path, data in contents.items():
+            member = tarfile.TarInfo(path[1:])
+            member.size, member.mode = len(data), 0o755
+            archive.addfile(member, io.BytesIO(data))
+    config = {
+        "Entrypoint": ["/.stub/start"],
+        "Cmd": ["own"],
+        "Env": ["PATH=/bin"],
+        "ExposedPorts": {"80/tcp": {}},
+    }
+    with mock.patch.object(oci, "layer", return_value=layer.getvalue()):
+        return oci.image([], config=config)
+
+
+class Meaning:
+    """What a file says, given the secrets. An address is §, since a file leaves it open."""
+
+    def __init__(self, services: Table, secrets: dict[str, str]) -> None:
+        self.secrets, self.shared = secrets, dict[str, str]()
+        lines = [(name, said) for one in services.values() for name, said in variables(one).items() if said]
+        defaults = [
+            one for _, said in lines for one in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", said)
+        ]
+        for name, said in defaults + lines:
+            if not re.search(rf"\$\{{?{name}\b", said):
+                self.shared.setdefault(name, said)
+        self.services = {
+            name: self.filled(one | {"environment": self.environment(one)}) for name, one in services.items()
+        }
+        needs = [one.get("depends_on") for one in services.values()]
+        self.jobs = {
+            name
+            for one in needs
+            if isinstance(one, dict)
+            for name in one
+            if "completed" in one[name]["condition"]
+        }
+
+    def environment(self, service: Table) -> dict[str, str]:
+        found = {}
+        for name, said in variables(service).items():
+            if re.match("SERVICE_(FQDN|URL)_", name) and (said or "/")[0] == "/":
+                found[name] = "§" + (said or "").rstrip("/")
+            elif said is not None or name in self.secrets:
+                found[name] = f"${name}" if said is None else said
+        return found
+
+    def filled(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: one if key == "content" else self.filled(one) for key, one in value.items()}
+        if isinstance(value, list):
+            return [self.filled(one) for one in value]
+        if not isinstance(value, str):
+            return value
+        for _ in range(8):
+            value = INNERMOST.sub(self.one, value.replace("$$", "\0"))
+        return re.sub("https?://§", "§", value).replace("wss://§", "ws://§").replace("\0", "$")
+
+    def one(self, use: re.Match[str]) -> str:
+        name = use[1] or use[4]
+        if re.match("SERVICE_(FQDN|URL)_", name):
+            return "§"
+        if name in self.secrets or re.match("SERVICE_(PASSWORD|USER|BASE64|REALBASE64|HEX)_", name):
+            return self.secrets.get(name, "<not generated>")
+        return (use[3] or (ANSWER if use[2] == "?" else "")) if use[2] else self.shared.get(name, "")
+
+    def dials(self, name: str) -> dict[str, str]:
+        """`HOST:PORT` and who has to answer there: whom its variables or its command name, and whom it depends on."""
+        service, found = self.services[name], {}
+        told = " ".join(
+            [*service["environment"].values(), *words(service.get("command")), *service.get("depends_on", ())]
+        )
+        for other, about in self.services.items():
+            networks = about.get("networks") or ["default"]
+            there = other not in self.jobs and (
+                name not in self.jobs or other in service.get("depends_on", ())
+            )
+            if other == name or not there or not set(networks) & set(service.get("networks") or ["default"]):
+                continue
+            options = filter(None, networks.values()) if isinstance(networks, dict) else ()
+            hosts = [
+                other,
+                about.get("container_name"),
+                about.get("hostname"),
+                *(a for one in options for a in one.get("aliases", ())),
+            ]
+            for host in filter(None, hosts):
+                for port in re.findall(rf"(?<![\w.-]){re.escape(host)}(?::(\d{{2,5}}))?(?![\w.-])", told):
+                    found[f"{host}:{port or 80}"] = other
+        return found
+
+    def doors(self, name: str) -> set[str]:
+        return {
+            one[1] or ""
+            for key in self.services[name]["environment"]
+            if (one := re.fullmatch(r"SERVICE_(?:FQDN|URL)_\w+?(?:_(\d+))?", key))
+        }
+
+    def ports(self, name: str) -> set[tuple[int, bool]]:
+        return {
+            (int(re.findall(r"\d+", str(one))[-1]), "udp" in str(one))
+            for one in self.services[name].get("ports", ())
+        }
+
+    def orders(self, name: str, hint: int) -> str:
+        """For its stub."""
+        service = self.services[name]
+        ports = {
+            at.split(":")[1]
+            for other in self.services
+            for at, who in self.dials(other).items()
+            if who == name
+        }
+        ports |= {
+            "80",
+            str(hint or 80),
+            service["environment"].get("PORT", ""),
+            *self.doors(name),
+            *map(str, service.get("expose", ())),
+        }
+        ports |= {str(number) for number, udp in self.ports(name) if not udp}
+        listens = [f"listen={one}" for one in sorted(ports) if one.isdigit()]
+        return " ".join(
+            [name, *listens, *(f"dial={one}" for one in self.dials(name)), "end" * (name in self.jobs)]
+        )
+
+    def mounts(self, name: str) -> dict[str, Table]:
+        found = {}
+        for lender in self.services[name].get("volumes_from", ()):
+            found |= self.mounts(lender)
+        for one in self.services[name].get("volumes") or ():
+            if isinstance(one, str):
+                source, target, *options = one.split(":") if ":" in one else ("", one)
+                one = {"source": source, "target": target, "read_only": "ro" in ",".join(options).split(",")}
+            if not one["source"].startswith("/dev/"):
+                found[posixpath.normpath("/" + one["target"].lstrip("/"))] = one
+        return found
+
+
+def amount(said: Any) -> float:
+    """Of seconds."""
+    return sum(
+        float(n) * {"h": 3600, "m": 60, "s": 1, "ms": 0.001}[unit]
+        for n, unit in re.findall(r"([\d.]+)(ms|h|m|s)", said)
+    )
+
+
+def compared(
+    meaning: Meaning, name: str, about: Table, said: Specification
+) -> Iterator[tuple[str, Any, Any]]:
+    """Each key with what the file wants and what there is."""
+    service, config, host = meaning.services[name], about["Config"], about["HostConfig"]
+    process = json.loads(Path(about["OCIConfigPath"]).read_bytes())
+    own = re.compile(r"STUB|COLLA_.*|PATH|HOME|HOSTNAME|TERM|container")
+    env = dict(one.split("=", 1) for one in config["Env"])
+    for key in {*service["environment"], *(one for one in env if not own.fullmatch(one))}:
+        yield f"environment.{key}", service["environment"].get(key), env.get(key)
+    command = words(service.get("command"))
+    line = (
+        words(service["entrypoint"]) + command
+        if "entrypoint" in service
+        else ["/.stub/start", *(command or ["own"])]
+    )
+    yield "command", line, process["process"]["args"]
+    yield "user", str(service.get("user", "")), config["User"]
+    yield "working_dir", service.get("working_dir", "/"), config["WorkingDir"]
+    yield "hostname", service.get("hostname", name), config["Hostname"]
+    yield "tty", service.get("tty", False), config["Tty"]
+    yield "stdin_open", service.get("stdin_open", False), config["OpenStdin"]
+    yield "read_only", service.get("read_only", False), host["ReadonlyRootfs"]
+    yield (
+        "security_opt",
+        "no-new-privileges" in str(service.get("security_opt")),
+        "no-new-privileges" in host["SecurityOpt"],
+    )
+    if size := service.get("shm_size"):
+        yield "shm_size", int(size[:-1]) << {"m": 20, "g": 30}[size[-1]], host["ShmSize"]
+    added, has = {f"CAP_{one}" for one in service.get("cap_add", ())}, set(about["BoundingCaps"] or ())
+    yield "cap_add", added, has if "cap_drop" in service else has & added
+    for line in service.get("sysctls", ()):
+        yield "sysctls", line.split("=")[1], process["linux"]["sysctl"].get(line.split("=")[0])
+    for kind, bound in service.get("ulimits", {}).items():
+        most = resource.getrlimit(getattr(resource, f"RLIMIT_{kind.upper()}"))[1] % 2**64
+        wanted = min((bound["hard"] if isinstance(bound, dict) else bound) % 2**64, most)
+        yield (
+            "ulimits",
+            [wanted],
+            [one["hard"] for one in process["process"]["rlimits"] if kind.upper() in one["type"]],
+        )
+    mounts = {
+        one["Destination"]: one
+        for one in about["Mounts"]
+        if not re.match("/etc/(host|resolv)", one["Destination"])
+    }
+    yield (
+        "volumes",
+        {at: not one.get("read_only") for at, one in meaning.mounts(name).items()},
+        {at: one["RW"] for at, one in mounts.items()},
+    )
+    yield from of_the_runner(meaning, name, about, said)
+
+
+def of_the_runner(
+    meaning: Meaning, name: str, about: Table, said: Specification
+) -> Iterator[tuple[str, Any, Any]]:
+    """The engine knows nothing of ports, restarts and the times of checks: for those it is what the runner was told."""
+    service, (program,) = meaning.services[name], (one for one in said.programs if one.name == name)
+    ways = {(one.number, one.protocol == "udp") for one in said.ports if one.program == name}
+    yield "ports", set(), meaning.ports(name) - ways
+    yield (
+        "restart",
+        str(service.get("restart", "on-failure")).replace("unless-stopped", "always"),
+        program.restart,
+    )
+    yield "exclude_from_hc", service.get("exclude_from_hc", False), not program.essential
+    yield "stop_grace_period", True, said.stop_grace_s >= amount(service.get("stop_grace_period", "10s"))
+    wanted, check = (
+        check_of(service),
+        {"interval": "30s", "timeout": "30s", "retries": 3} | service.get("healthcheck", {}),
+    )
+    yield "healthcheck", bool(wanted), bool(program.health and program.health.command)
+    if wanted and name not in meaning.jobs:
+        ran = checked(about).read_text().split("\0")[:-1][-len(wanted) :]
+        yield "healthcheck.test", [Path(wanted[0]).name, *wanted[1:]], [Path(ran[0]).name, *ran[1:]]
+        times = (program.health.interval_s, program.health.timeout_s, program.health.failures_max)
+        yield (
+            "healthcheck.times",
+            (amount(check["interval"]), amount(check["timeout"]), int(check["retries"])),
+            times,
+        )
+
+
+def checked(about: Table) -> Path:
+    return Path(f"/proc/{about['State']['Pid']}/root/dev/shm/checked")
+
+
+def between(
+    meaning: Meaning, engines: dict[str, Table], said: Specification
+) -> Iterator[tuple[str, Any, Any]]:
+    """Who shares which volume, what the files hold, who started after whom."""
+    places: dict[str, str] = {}
+    contents = {
+        one["source"]: one["content"]
+        for name in engines
+        for one in meaning.mounts(name).values()
+        if "content" in one
+    }
+    for name, about in engines.items():
+        there = {one["Destination"]: one["Source"] for one in about["Mounts"]}
+        for target, mount in meaning.mounts(name).items():
+            source, place = mount["source"] or name + target, there.get(target, os.devnull)
+            if source in contents:
+                yield (
+                    f"{name}.content {target}",
+                    mount.get("content", contents[source]),
+                    Path(place).read_bytes().decode(),
+                )
+            elif source != "/etc/localtime":
+                yield f"{name}.shares {target}", places.setdefault(source, place), place
+                yield (
+                    f"{name}.keeps {target}",
+                    True,
+                    said.keeps is not None and f"{said.keeps.folders[0]}/" in place,
+                )
+        for need in meaning.services[name].get("depends_on", ()):
+            moments = (
+                engines[need]["State"]["FinishedAt" if need in meaning.jobs else "StartedAt"],
+                about["State"]["StartedAt"],
+            )
+            yield (
+                f"{name}.depends_on {need}",
+                True,
+                datetime.fromisoformat(moments[0]) < datetime.fromisoformat(moments[1]),
+            )
+    yield "volumes apart", len(places), len(set(places.values()))
+
+
+async def differences(
+    bench: Bench, app: App, services: Table, image: dict[str, bytes], patience_s: float | None = None
+) -> list[str]:
+    """Install the app with the stub for its images, and say what is not as `services` has it."""
+    with unpacked(app, Said(env={one.name: ANSWER for one in app.questions if one.required})) as (
+        path,
+        known,
+    ):
+        project = read_compose(path, known)
+    meaning, pulled = Meaning(services, project.secrets), {}
+
+    def pull(name: str, folder: Path, say: object, platform: str) -> None:
+        pulled[oci.write_folder(folder, image)] = (name, platform)
+
+    with mock.patch.object(engine, "pull_image", pull), staged_project(project, print) as plan:
+        said = plan.specification
+        ordered = [
+            replace(one, env=one.env | {"STUB": meaning.orders(one.name, app.port)}) for one in said.programs
+        ]
+        # Following the volumes is tried elsewhere, and would need a node.
+        running = replace(said, programs=tuple(ordered), keeps=None)
+        spec = replace(
+            bench.spec_of({}), specification=running, artifact=str(plan.path), secrets=project.secrets
+        )
+        place = bench.runtime.place(spec.replica_id)
+        wanted = {name: (one["image"], one.get("platform", "")) for name, one in meaning.services.items()}
+        found = [("images", wanted, {one.name: pulled[plan.path / one.folder] for one in said.programs})]
+        try:
+            async with asyncio.timeout(patience_s):
+                found += await _observed(bench, spec, meaning, said)
+        except TimeoutError:
+            return [
+                f"not in time: {read_report(place.path).problem} {[line.text for line in bench.driver.logs(place, 0)][-9:]}"
+            ]
+        finally:
+            while bench.replicas:
+                await bench.replicas[-1].stop("SIGTERM", 60.0)
+                await bench.replicas.pop().until_exit()
+            shutil.rmtree(place.path, ignore_errors=True)
+    address = re.compile(rf"(http://)?(\d+\.)?{app.name}\.localhost(:8642)?")
+    return [
+        f"{key}: {wish!r}, not {fact!r}"
+        for key, wish, fact in found
+        if wish != fact and repr(wish) != address.sub("§", repr(fact))
+    ]
+
+
+async def _observed(
+    bench: Bench, spec: Any, meaning: Meaning, said: Specification
+) -> list[tuple[str, Any, Any]]:
+    _, place = await bench.ready(spec)
+    dials = sorted(
+        f"{name} dial={at} {who}" for name in meaning.services for at, who in meaning.dials(name).items()
+    )
+
+    def dialled() -> list[str]:
+        return sorted(
+            line.text.split(" | ")[-1].strip()
+            for line in bench.driver.logs(place, 0)
+            if " dial=" in line.text
+        )
+
+    await eventually(lambda: len(dialled()) >= len(dials), "all neighbours answer")
+    found: list[tuple[str, Any, Any]] = [("dialled", dials, dialled())]
+    engines = {}
+    for name, service in meaning.services.items():
+        path = f"{LIBPOD}/containers/{container_name(spec.replica, name)}/json"
+        engines[name] = about = bench.driver._engine.call("GET", path)
+        if check_of(service) and name not in meaning.jobs:
+            await eventually(checked(about).exists, f"{name} is checked")
+        keys = list(compared(meaning, name, about, said))
+        seen = {"image", "environment", "entrypoint", *(key for key, _, _ in keys)}
+        found += [(f"{name}.{key}", wish, fact) for key, wish, fact in keys]
+        found.append((f"{name}: keys not compared", set(), set(service) - seen - BY_BEHAVIOUR - LEFT_OUT))
+    if fronts := [name for name in meaning.services if meaning.doors(name)]:
+        reader, writer = await asyncio.open_unix_connection(place.endpoint)
+        writer.write(b"GET /name HTTP/1.0\r\n\r\n")
+        found.append(("front door", True, (await reader.read()).decode().split()[-1] in fronts))
+        writer.close()
+    return found + list(between(meaning, engines, said))

@@ -1,0 +1,73 @@
+"""`colla apps`: catalogues come and go, and each app says what it needs before anything is fetched."""
+
+from __future__ import annotations
+
+import base64
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from colla.cli.output import Output
+from colla.client import engine
+from colla.model.errors import CollaError
+
+APPS = {
+    "Pad": "image: 'pad:${TAG:?}', volumes: ['pads:/p'], environment: [P=$SERVICE_PASSWORD_PAD]",
+    "greedy": "image: a, privileged: true, network_mode: host",
+    "thief": "image: a, env_file: /etc/passwd, x-colla: {public: true}",
+}
+
+
+def write(path: Path, apps: dict[str, str]) -> Path:
+    encoded = {
+        name: base64.b64encode(f"services: {{app: {{{keys}}}}}".encode()).decode()
+        for name, keys in apps.items()
+    }
+    path.write_text(
+        json.dumps({name: {"compose": text, "slogan": "Nice."} for name, text in encoded.items()})
+    )
+    return path
+
+
+@pytest.fixture
+def catalogue(tmp_path: Path) -> Path:
+    return write(tmp_path / "apps.json", APPS)
+
+
+def test_a_catalogue_is_added_read_anew_and_removed(colla: Any, catalogue: Path) -> None:
+    assert "colla apps add" in colla("apps").stderr
+    assert "3 apps on the shelf from there; 1 can run" in colla("apps", "add", catalogue).stdout
+    assert colla("apps", "pad").stdout == "pad\t512 MiB, 1 answer\t1 volume\tNice.\n"
+    assert (
+        "keeps\tpads\ngenerates\tSERVICE_PASSWORD_PAD\nasks for\tTAG" in colla("apps", "show", "pad").stdout
+    )
+    assert colla("apps", "show", "thief").stdout.count("refused") == 2
+    assert "Did you mean greedy?" in colla("apps", "show", "gredy").stderr
+    rival = write(catalogue.with_name("a.json"), {"pad": "image: rival"})
+    assert "0 apps" in colla("apps", "add", rival).stdout
+    write(catalogue, APPS | {"new": "image: new"})
+    assert "4 apps" in colla("apps", "update").stdout
+    assert colla("apps", "remove", catalogue).exit_code == 0 and colla("apps").exit_code == 4
+    assert "is no catalogue" in colla("apps", "add", __file__).stderr
+
+
+def test_refusals_are_one_readable_list(colla: Any, node: Any, catalogue: Path) -> None:
+    node.answer("GET services", ())
+    result = colla("apps", "install", "greedy", "--from", catalogue)
+    lines = [line.strip().partition(":")[0] for line in result.stderr.splitlines()]
+    assert result.exit_code == 1 and lines[1:3] == ["- app.network_mode", "- app.privileged"]
+
+
+def test_what_must_be_chosen_is_asked_for(
+    colla: Any, node: Any, catalogue: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pull(name: str, *more: object) -> None:
+        raise CollaError("image_not_pulled", f"No {name} here.")
+
+    node.answer("GET services", ())
+    monkeypatch.setattr(engine, "pull_image", pull)
+    assert "--env TAG=" in colla("apps", "install", "pad", "--from", catalogue).stderr
+    monkeypatch.setattr(Output, "can_ask", True)
+    assert "No pad:7 here." in colla("apps", "install", "pad", "--from", catalogue, input="\n7\n").stderr
