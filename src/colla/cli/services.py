@@ -617,7 +617,7 @@ async def stats(here: Here, name: ServiceArgument) -> None:
 async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
     """Explain why the copies run where they run and what is missing; with --verbose, what happened."""
     async with here.client() as client:
-        report = await client.why(name)
+        report = await client.why(name, advice=True)
         if report.serving:
             await _warn_of_unkept(here, client, await client.service(name))
     if here.out.json:

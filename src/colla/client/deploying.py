@@ -15,7 +15,7 @@ import shlex
 import shutil
 import tempfile
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
@@ -23,9 +23,10 @@ from typing import Annotated, Any
 import msgspec
 
 from colla.client.building import NOT_TAKEN, built, gather
+from colla.client.compose import COMPOSE_NAMES
 from colla.client.frameworks import MIB, Build, Way, sign_of_writing, ways_of
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
-from colla.client.images import AddedFile, add_files, unpack_image, volumes
+from colla.client.images import unpack_image, volumes
 from colla.client.keeps import KeepsSettings, how_to_keep, keeps_of, overruled
 from colla.client.types import DeployRequest
 from colla.client.wheels import PackagesWanted, PythonSettings, Tell, bundle, packages_wanted
@@ -162,12 +163,11 @@ def staged(
     path: Path,
     packages: PackagesWanted | None = None,
     tell: Tell = lambda text: None,
-    files: Sequence[AddedFile] = (),
 ) -> Iterator[Staged]:
     """The folder to store for `path`, a folder or one of the files that `plan_deploy` recognises.
 
     Raises `CollaError`: `bad_image`, and what `wheels.bundle` raises. A temporary folder needs the room that an image, or
-    a program with its packages, takes (`TMPDIR` says where). `tell` hears what is being done. `files` are put on top of an image.
+    a program with its packages, takes (`TMPDIR` says where). `tell` hears what is being done.
     """
     if path.is_dir() and packages is None:
         yield Staged(path)
@@ -183,8 +183,6 @@ def staged(
             shutil.copyfile(path, folder / path.name)
         else:
             unpack_image(path, folder)
-            if files:
-                add_files(folder, files)
             kept = tuple(volumes(folder))
         yield Staged(folder, note, kept)
 
@@ -201,7 +199,7 @@ def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: boo
     if plan.build is not None:
         path = built(path, plan.build, plan.specification.name, tell)
     if plan.specification.environment != PROCESS and not plan.from_recipe:
-        with staged(path, None, tell, plan.files) as ready:
+        with staged(path, None, tell) as ready:
             yield ready
         return
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
@@ -229,7 +227,6 @@ COMPILED = {
     "go.mod": "CGO_ENABLED=0 go build -o out/bin/app .",
     "Cargo.toml": "cargo install --path . --root out",
 }
-COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 BUILT_FOLDERS = ("dist", "public", "_site", "site", "build", "out", "html", "www")
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_CHARACTERS_MAX = 63
@@ -313,8 +310,6 @@ class DeployPlan(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     packages: PackagesWanted | None = None
     """The Python packages that have to travel with it."""
-    files: tuple[AddedFile, ...] = ()
-    """What an image shall have besides its own files."""
     runs_on: tuple[str, ...] = ()
     """Who may run it, by names that only the group knows."""
     keeps_unsaid: tuple[str, ...] = ("writes", "seats", "bytes_max")

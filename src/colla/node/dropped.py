@@ -21,11 +21,10 @@ from urllib.parse import quote
 import msgspec
 
 from colla.client import types
-from colla.client.compose import find_compose
+from colla.client.compose import COMPOSE_NAMES, find_compose
 from colla.client.compose.reading import Circumstances
 from colla.client.deploying import (
     BUILT_FOLDERS,
-    COMPOSE_NAMES,
     MODULE_SUFFIX,
     PRIVATE_NAMES,
     DeployPlan,

@@ -15,7 +15,6 @@ import pytest_asyncio
 from container_bench import Bench, own_podman
 from msgspec.structs import replace
 
-from colla.client.images import AddedFile, add_files
 from colla.environments.household.plan import read_report
 from colla.environments.household.processes import set_frozen
 from colla.environments.protocol import EnvironmentFault
@@ -49,14 +48,11 @@ async def asked(place: Place, path: str = "/") -> tuple[int, str]:
 
 async def test_an_image_serves(bench: Bench) -> None:
     spec = bench.spec(SITE, {"www/index.html": b"from a container"}, health=HealthCheck(start_period_s=60.0))
-    added = AddedFile("/www/sub/note.html", b"from a config", 0o444)
-    add_files(Path(spec.artifact), [added])
     progress = [line async for line in bench.driver.prepare(spec.artifact)]
     assert progress[-1].done
     replica, place = await bench.launch(spec)
     await replica.until_listening()
     assert await asked(place) == (200, "from a container")
-    assert await asked(place, "/sub/note.html") == (200, "from a config")
     assert replica.stats().memory_bytes
     record = place.read()
     assert record is not None

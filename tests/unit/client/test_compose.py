@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import re
+import shutil
+import subprocess
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -276,6 +278,27 @@ def test_images_are_staged_once_and_nothing_private_with_them(
         assert with_secrets((plan.path / secret.source).read_text(), project.secrets) == "tulip"
     assert built == [({"A": "1"}, "t")]
     assert plan.specification.keeps and plan.specification.ports == (Port("app", 90),)
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_a_repository_is_fetched_to_be_built(
+    read: Read, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build(context: Path, folder: Path, say: object, recipe: Path, *more: object) -> None:
+        raise CollaError("image_not_built", (context / recipe).read_text())
+
+    monkeypatch.setattr(engine, "build_image", build)
+    project = read(one(f"build: 'file://{tmp_path}/far#new:app'"), {"../far/app/Dockerfile": "FROM afar"})
+    line = "git init -b new && git add . && git -c user.name=a -c user.email=a@b commit -m a"
+    subprocess.run(line, shell=True, cwd=tmp_path / "far", check=True)
+    with pytest.raises(CollaError, match="FROM afar"), staged_project(project, print):
+        pass
+
+
+def test_the_key_of_a_certificate_is_secret_and_renewed(read: Read) -> None:
+    text = one("volumes: ['./tls.key:/k']")
+    renewed = read(text, after=read(text, {"tls.key": "-----BEGIN a"}), files={"tls.key": "-----BEGIN b"})
+    assert list(renewed.secrets.values()) == ["-----BEGIN b"] and "BEGIN" not in public(renewed)
 
 
 def test_all_that_is_refused_stands_in_one_list(read: Read) -> None:

@@ -120,7 +120,7 @@ class Mounts:
             yield from self._bind(source, mount, entry)
         elif kind not in ("volume", "bind"):
             raise Unfit(f"the type {kind} is none of volume, bind and tmpfs")
-        elif driver.get("type") not in (None, "none", "tmpfs", "bind", "local") or declared.get(
+        elif driver.get("type") not in (None, "", "none", "tmpfs", "bind", "local") or declared.get(
             "driver"
         ) not in (None, "local"):
             raise Unfit(

@@ -91,6 +91,8 @@ class Image(msgspec.Struct, frozen=True):
     recipe: Path | str | None = None
     args: tuple[tuple[str, str], ...] = ()
     target: str = ""
+    repository: str = ""
+    """`ADDRESS#REVISION:FOLDER` of git, in which `context` lies."""
 
 
 def environment_of(reading: Reading, variables: Variables, name: str, service: Table) -> Table:
@@ -129,16 +131,15 @@ def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
             raise Unfit("it has neither `image` nor `build`")
         return named
     where = text(build.get("context")) or "."
-    context = reading.beside(where)
-    files = [
-        reading.beside(one, context)
-        for one in texts(build.get("dockerfile")) or ("Dockerfile", "Containerfile")
-    ]
-    recipe = text(build.get("dockerfile_inline")) or next((one for one in files if one.is_file()), None)
+    remote = "://" in where or where.startswith("git@")
+    context = Path(where.partition("#")[2].partition(":")[2]) if remote else reading.beside(where)
+    usual = texts(build.get("dockerfile")) or ("Dockerfile", "Containerfile")
+    files = [Path(one) if remote else reading.beside(one, context) for one in usual]
+    recipe = text(build.get("dockerfile_inline")) or next(
+        (one for one in files if remote or one.is_file()), None
+    )
     if name and (recipe is None or reading.circumstances.within or service.get("pull_policy") == "always"):
         return named
-    if "://" in where or where.startswith("git@"):
-        raise Unfit(f"fetch {where} with git first, and name its folder")
     if recipe is None:
         raise reading.missing(files[0])
     if reading.circumstances.within is not None:
@@ -151,7 +152,9 @@ def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
         raise Unfit(f"colla builds without {', '.join(beyond)}: build it yourself, and name it as `image`")
     args = {key: variables.value(key) if said is None else text(said) for key, said in build["args"].items()}
     given = tuple((key, variables.clear(value)) for key, value in args.items() if value is not None)
-    return Image(name, named.platform, context, recipe, given, text(build.get("target")))
+    return Image(
+        name, named.platform, context, recipe, given, text(build.get("target")), where if remote else ""
+    )
 
 
 class ProgramReader:
@@ -269,7 +272,7 @@ class ProgramReader:
                 )
         links = [link.partition(":") for one in self._services.values() for link in texts(one.get("links"))]
         names += [alias for service, _, alias in links if service == self._name]
-        aliases = tuple(dict.fromkeys(name for name in names if name and name != self._name))
+        aliases = tuple(dict.fromkeys(name for name in names if re.match(r"\w", name) and name != self._name))
         return {"networks": tuple(said or ("default",)), "aliases": aliases}
 
     def _network_mode(self, said: Any) -> Table:

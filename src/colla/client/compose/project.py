@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import graphlib
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -356,7 +357,7 @@ class _Reader:
                 self.reading.note(place, f"reached by `colla forward {self.name} --to {asked}`")
             elif at:
                 self.reading.note(place, f"reached at {self.doors.address(port)}")
-            elif len(specification.ports) > 1:
+            elif len(specification.ports) > 1 and not self.known.template:
                 self.reading.note(
                     place, "the service's name leads here; `x-colla: {port: SERVICE:PORT}` chooses another"
                 )
@@ -372,14 +373,8 @@ def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
         for place, image in project.images.items():
             if image.context is None:
                 engine.pull_image(image.name, folder / place, say, image.platform)
-                continue
-            recipe = image.recipe
-            if isinstance(recipe, str):
-                (inline := Path(temporary) / "Dockerfile").write_text(recipe)
-                recipe = inline
-            engine.build_image(
-                image.context, folder / place, say, recipe, dict(image.args), image.target, image.platform
-            )
+            else:
+                _build(image, image.context, folder / place, say)
         warnings = [
             f"{one} looks private and stays here. Mounted by itself, it travels as a secret."
             for one in left_out
@@ -391,6 +386,37 @@ def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
             specification=_with_images(project, folder),
             warnings=(*plan.warnings, *warnings),
         )
+
+
+def _build(image: Image, context: Path, folder: Path, say: engine.Say) -> None:
+    with tempfile.TemporaryDirectory(prefix="colla-build-") as temporary:
+        recipe = image.recipe
+        if isinstance(recipe, str):
+            (inline := Path(temporary) / "Dockerfile").write_text(recipe)
+            recipe = inline
+        if image.repository:
+            say(f"Fetching {image.repository}")
+            _check_out(image.repository, source := Path(temporary) / "source")
+            context = source / str(context).lstrip("/")
+        engine.build_image(context, folder, say, recipe, dict(image.args), image.target, image.platform)
+
+
+def _check_out(repository: str, folder: Path) -> None:
+    address, _, rest = repository.partition("#")
+    if not shutil.which("git"):
+        raise CollaError("not_installed", f"{address} is fetched by git, which is not here.", "Install git.")
+    folder.mkdir()
+    fetch = ["fetch", "--depth=1", "--", address, rest.partition(":")[0] or "HEAD"]
+    for words in (
+        ["init"],
+        fetch,
+        ["checkout", "FETCH_HEAD"],
+        ["submodule", "update", "--init", "--recursive"],
+    ):
+        done = subprocess.run(["git", *words], cwd=folder, capture_output=True, errors="replace")
+        if done.returncode:
+            why = f"{repository} cannot be fetched: {done.stderr.strip()[-400:]}"
+            raise CollaError("image_not_built", why, "Check its address, or clone it and name the folder.")
 
 
 def write_content(project: Project, folder: Path) -> list[Path]:

@@ -6,6 +6,7 @@ Every scalar of a file is text here, as in YAML 1.2 and unlike PyYAML's habit: `
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -106,7 +107,7 @@ class Reading:
 
     def shown(self, path: Path) -> str:
         """A path as the file would name it."""
-        return str(path.relative_to(self.folder) if path.is_relative_to(self.folder) else path)
+        return os.path.relpath(path, self.folder)
 
     def text_of(self, path: Path) -> str:
         """Raises `Unfit`."""

@@ -223,7 +223,9 @@ class Variables:
             return secret_mark(key)
         value = self._given.get(name, written)
         private = private or name in self._reading.circumstances.secret or looks_private(name, value or "")
-        if name not in self._given and key in self._held and (value is None or private):
+        # The key of a certificate is renewed with that.
+        stays = value is None or (private and not value.startswith("-----BEGIN"))
+        if name not in self._given and key in self._held and stays:
             if value and self._held[key] not in (None, value):
                 text = f"{key} stays as it was first set, since a database may have read it: `colla secret set` changes it."
                 self._reading.warnings[text] = None
