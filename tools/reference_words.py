@@ -88,7 +88,7 @@ KEEPS = {
     "data": "The folder, or a list of them, as the program sees it: `/data`; or inside the deployed folder: `instance`, or `.` for all of it. `COLLA_DATA` tells the first. A folder that was kept once stays kept.",
     "writes": "`consistent` or `available`. Left out: `consistent` if three computers can vote at the first deploy; unchanged later.",
     "seats": "How many computers keep the data, 1 to 7. Left out: 3, or as it is.",
-    "ignore": "Paths below the folders that are not worth keeping: lost with the computer, and never a reason to wait.",
+    "ignore": "Patterns from each kept folder (`logs`, `*.log`, `*/cache`) of what is not worth keeping: lost with the computer, and never a reason to wait.",
     "bytes_max": "How large the data may become. Left out: 10 GiB, or as it is.",
 }
 
@@ -140,6 +140,7 @@ NOTICES = {
     "member_unknown": "The settings name a member whose id could not be put in the name's place; nothing is allowed to that name.",
     "missing_replicas": "A service has fewer replicas than wanted, and no willing computer is free.",
     "missing_secrets": "A service cannot start: secrets that it needs are not set.",
+    "history_failed": "A state of a service's data could not be put into its history; it is tried again in the next hour.",
     "names_delayed": "Keys or names of what a program keeps could not be written; it is tried again.",
     "node_absent": "A computer is gone.",
     "node_left": "A computer said goodbye.",

@@ -127,7 +127,7 @@ async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Comput
     assert status == 200 and second["object"] != first["object"]
     status, listed, _ = await two.ask("GET", "names?prefix=notes/")
     assert [(each["name"], each["size_bytes"]) for each in listed["names"]] == [("notes/a.txt", 6)]
-    for wrong in ("names/../../other/a.txt", "names/%2e%2e/x", "names/a%5Cb"):
+    for wrong in ("names/../../other/a.txt", "names/%2e%2e/x", "names/a%5Cb", "names/.history/0"):
         assert (await two.ask("PUT", wrong, "x"))[0] in (400, 404)
     assert (await two.ask("DELETE", "names/notes/a.txt", If_Match=tag))[0] == 412
     assert (await two.ask("DELETE", "names/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200

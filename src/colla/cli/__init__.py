@@ -20,6 +20,7 @@ Look
   colla dashboard           the group's page, in your browser
   colla status              who is here, and what answers
   colla why SERVICE         where it runs, and what is missing
+  colla data SERVICE        where its data are; going back, taking them away
   colla doctor              what is wrong with this computer
 
 Your computer, your word
@@ -28,8 +29,7 @@ Your computer, your word
   colla down                switch colla off here (colla up)
 
 More
-  colla help                all commands: files, messages, members, secrets
-  colla help COMMAND        one of them, with examples
+  colla help [COMMAND]      all commands (files, messages, members…), or one
 """
 """For a screen of 80 by 24."""
 

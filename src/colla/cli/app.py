@@ -41,6 +41,7 @@ MODULES = {
     "members": "group invite members nodes status audit tickets revoke rename adopt delegate member node",
     "services": "deploy services show activate deactivate runs-on scale eliminate rm logs stats why",
     "apps": "apps",
+    "data": "data rollback",
     "secret": "secret",
     "use": "dashboard open locate exec forward",
     "passes": "pass",

@@ -34,6 +34,7 @@ from colla.cli.output import (
     count_text,
     duration_text,
     list_text,
+    moment_text,
     parse_pairs,
     parse_size,
     short_id,
@@ -42,6 +43,7 @@ from colla.cli.output import (
 from colla.cli.secret import read_values
 from colla.client.client import Client
 from colla.client.types import (
+    BIN_DAYS,
     DeployRequest,
     PutAnswer,
     RoomRequest,
@@ -243,6 +245,8 @@ async def _deploy(
         request = plan.request_for(stored.object, stored.size_bytes, held)
         written = await _tell_group(client, request, secrets)
         report = await client.service(written.name)
+        if written.warning:
+            out.warn(written.warning)
         _warn_of_no_dispatcher(here, report)
         if report.secrets_missing or report.dispatcher_missing:
             wait_s = None
@@ -475,7 +479,7 @@ async def show(here: Here, name: ServiceArgument, verbose: VerboseOption = False
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("is", "active" if report.active else "inactive"),
+            ("is", "active" if report.active else "in the bin" if report.erased_at_s else "inactive"),
             ("kind", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{short_id(report.object)} ({size})"),
@@ -521,7 +525,7 @@ async def scale(
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Ask for another number of copies."""
+    """Ask for another number of copies. A service that keeps data runs once: then these are the copies of its data."""
     async with here.client() as client:
         written = await client.scale(name, replicas)
         text = f"{written.name} shall have {copies_text(replicas)}"
@@ -554,13 +558,26 @@ async def _report_change(
     )
 
 
-async def eliminate(here: Here, name: ServiceArgument, yes: YesOption = False) -> None:
-    """Remove a service for good: its copies stop, what its program kept goes, and it cannot be brought back."""
+async def eliminate(
+    here: Here,
+    name: ServiceArgument,
+    erase: Annotated[bool, typer.Option("--erase", help="Erase its data and their history now.")] = False,
+    yes: YesOption = False,
+) -> None:
+    """Remove a service for good. One that keeps folders lies in the bin for 30 days first, from where `activate` brings it back."""
     async with here.client() as client:
         report = await client.service(name)
-        question = f"Remove {report.name} of {report.owner} for good?"
-        here.confirm(question, yes, f"{report.name} was not removed.")
-        written = await client.eliminate(name)
+        keeps = report.specification.keeps is not None
+        how = f"? Its data are kept for {BIN_DAYS} days." if keeps else " for good?"
+        if keeps and erase:
+            how = " for good, with all its data and their history?"
+        here.confirm(f"Remove {report.name} of {report.owner}{how}", yes, f"{report.name} was not removed.")
+        written = await (client.eliminate(name, erase=True) if erase else client.eliminate(name))
+        if keeps and not erase:
+            here.out.note(
+                f"Its data stay in the bin until {moment_text((await client.service(name)).erased_at_s)}. "
+                f"`colla activate {name}` brings it back; `colla eliminate {name} --erase` erases them now."
+            )
     here.out.result(written, f"{written.name} is removed, known to {count_text(written.copies, 'computer')}.")
 
 

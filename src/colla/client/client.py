@@ -292,9 +292,11 @@ class Client:
             "POST", f"services/{_quoted(name)}/scale", types.WrittenAnswer, types.ScaleRequest(replicas)
         )
 
-    async def eliminate(self, name: str) -> types.WrittenAnswer:
-        """Remove the service for good."""
-        return await self._call("DELETE", f"services/{_quoted(name)}", types.WrittenAnswer)
+    async def eliminate(self, name: str, *, erase: bool = False) -> types.WrittenAnswer:
+        """Remove the service for good. One that keeps data lies in the bin first, unless `erase`; `activate` brings it back."""
+        return await self._call(
+            "DELETE", f"services/{_quoted(name)}", types.WrittenAnswer, query=_query(erase=erase)
+        )
 
     async def entrance(self, name: str) -> types.EntranceReport:
         """An address that lets a browser in which does not run as the member. Raises `CollaError("not_found")`."""
@@ -426,6 +428,54 @@ class Client:
     async def stop_transfer(self, transfer: str) -> None:
         """Stop a transfer; asked for again, it goes on where it stopped. Raises `CollaError("not_found")`."""
         await self._call("DELETE", f"transfers/{_quoted(transfer)}", dict[str, str])
+
+    # -- what services keep
+
+    async def data(self, name: str) -> types.DataReport:
+        """Where its data are, its history and branches. Raises `CollaError` (`not_found`, `keeps_nothing`)."""
+        return await self._call("GET", f"services/{_quoted(name)}/data", types.DataReport)
+
+    async def restore_data(self, name: str, state: str) -> types.RestoredAnswer:
+        """Let it go on from that cut or branch. Raises `CollaError` (`not_found`, `not_allowed`, `no_pen`…)."""
+        return await self._at_length(name, "data/restore", types.RestoredAnswer, types.RestoreRequest(state))
+
+    async def import_data(self, name: str, archive: Path) -> types.RestoredAnswer:
+        """Let it go on from a tar, with the secrets in it. Raises as `restore_data`, and `bad_archive`."""
+        return await self._at_length(
+            name, "data/import", types.RestoredAnswer, types.ImportRequest(_absolute(archive))
+        )
+
+    async def export_data(self, name: str, target: Path, state: str = "") -> types.ExportedAnswer:
+        """Write its data, or that cut or branch, and its secrets to a new tar. Raises `CollaError` (`target_exists`…)."""
+        return await self._at_length(
+            name, "data/export", types.ExportedAnswer, types.ExportRequest(_absolute(target), state)
+        )
+
+    async def open_data(self, name: str, state: str, called: str = "") -> types.WrittenAnswer:
+        """Run that cut or branch beside it, as a new service. Raises as `restore_data`."""
+        return await self._at_length(name, "data/open", types.WrittenAnswer, types.OpenRequest(state, called))
+
+    async def drop_data(self, name: str, state: str) -> None:
+        """Delete that cut or branch for good. Raises `CollaError` (`not_found`, `not_allowed`)."""
+        await self._call("DELETE", f"services/{_quoted(name)}/data/{_quoted(state)}", types.Done)
+
+    async def take_over(self, name: str, computer: str) -> types.WrittenAnswer:
+        """Let it go on from what that computer has, without the seats that are away. Raises `CollaError` (`no_need`…)."""
+        path = f"services/{_quoted(name)}/data/take-over"
+        return await self._call("POST", path, types.WrittenAnswer, types.TakeOverRequest(computer))
+
+    async def rollback(self, name: str, *, data: bool = False) -> types.RolledBackAnswer:
+        """Bring back the version before the last update, perhaps with its data. Raises `CollaError` (`no_version`, `no_cut`…)."""
+        return await self._at_length(name, "rollback", types.RolledBackAnswer, types.RollbackRequest(data))
+
+    async def binned(self) -> tuple[types.BinnedReport, ...]:
+        """The removed services whose data are still kept."""
+        return await self._call("GET", "bin", tuple[types.BinnedReport, ...])
+
+    async def _at_length(self, name: str, what: str, kind: type[T], body: Any) -> T:
+        return await self._call(
+            "POST", f"services/{_quoted(name)}/{what}", kind, body, timeout_s=TRANSFER_TIMEOUT_S
+        )
 
     # -- messages, events and presence
 

@@ -15,6 +15,8 @@ from colla.model.contribution import Contribution
 from colla.model.service import SECRETS_MAX
 from colla.model.service import Specification as Specification
 
+BIN_DAYS = 30
+"""So long a removed service keeps its data."""
 API_VERSION = "v1"
 SOCKET_NAME = "api.sock"
 TOKEN_NAME = "api.token"
@@ -192,6 +194,8 @@ class ServiceReport(msgspec.Struct, frozen=True):
     """Who may run it, as in `RunsOnRequest`; the owner stands by name."""
     dispatcher_missing: bool = False
     """No computer is here that may master it: nothing is started or repaired."""
+    erased_at_s: float = 0.0
+    """Until when it lies in the bin (Unix time); 0 if it does not."""
 
 
 class WhyLineReport(msgspec.Struct, frozen=True):
@@ -264,6 +268,8 @@ class ForecastReport(msgspec.Struct, frozen=True):
     takers: tuple[str, ...] = ()
     lacks: str = ""
     crowded: bool = False
+    data: str = ""
+    """What it keeps is `safe`, or loses the last `moment`, or what copies are `behind`. Such a one may also lack `data` or `seats`."""
 
 
 class LogsRequest(msgspec.Struct, frozen=True):
@@ -348,6 +354,7 @@ class WrittenAnswer(msgspec.Struct, frozen=True):
     name: str
     copies: int
     created: bool = False
+    warning: str = ""
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -376,6 +383,156 @@ class ScaleRequest(msgspec.Struct, frozen=True):
     """Ask for another number of replicas."""
 
     replicas: int
+
+
+class EliminateRequest(msgspec.Struct, frozen=True):
+    """`erase`: with its data and their history, at once."""
+
+    erase: bool = False
+
+
+class BinnedReport(msgspec.Struct, frozen=True):
+    """A removed service whose data are kept until `erased_at_s`."""
+
+    name: str
+    owner: str
+    erased_at_s: float
+
+
+class SeatReport(msgspec.Struct, frozen=True):
+    """One computer's part in a service's data: as `voter`, `copy` (no vote), `witness` (no data) or `former` (fed no more).
+
+    Of one that is not `here` nothing more is known. `newest`: of those that are.
+    """
+
+    computer: str
+    role: str
+    here: bool
+    has_data: bool = False
+    newest: bool = False
+    needed: bool = False
+    """Without it the service would stand still."""
+    behind_writes: int = 0
+    behind_s: float = 0.0
+    written_at_s: float = 0.0
+    disk_bytes: int = 0
+    trouble: str = ""
+
+
+class CutReport(msgspec.Struct, frozen=True):
+    """A state in the history: made `hourly`, or before an `update`, a `restore` or an `import` (a restore that changed secrets).
+
+    In `writes_since`, writes that were copied together count as one.
+    """
+
+    name: str
+    at_s: float
+    occasion: str
+    version: int
+    size_bytes: int
+    writes_since: int
+
+
+class BranchReport(msgspec.Struct, frozen=True):
+    """A state that was put aside. `answers` confirmed writes that only it has; `until_s` 0: until it is dropped."""
+
+    name: str
+    computers: tuple[str, ...]
+    at_s: float
+    why: str
+    answers: int
+    size_bytes: int
+    until_s: float
+
+
+class DataReport(msgspec.Struct, frozen=True):
+    """How the data of a service stand. `holder` has the pen; `trouble` says why nobody can write. History and branches: newest first."""
+
+    service: str
+    writes: str
+    folders: tuple[str, ...]
+    holder: str
+    size_bytes: int
+    bytes_max: int
+    seats: tuple[SeatReport, ...] = ()
+    history: tuple[CutReport, ...] = ()
+    history_bytes: int = 0
+    branches: tuple[BranchReport, ...] = ()
+    capture: str = ""
+    """`sqlite` or `cuts`; told to who may change the service."""
+    capture_why: str = ""
+    trouble: str = ""
+    advice: tuple[str, ...] = ()
+    version_before: int = 0
+    """What a rollback would bring back, with the data of `cut_before`."""
+    cut_before: str = ""
+    erased_at_s: float = 0.0
+
+
+class RestoreRequest(msgspec.Struct, frozen=True):
+    """The name of a cut or a branch."""
+
+    state: Annotated[str, Meta(min_length=1)]
+
+
+class ImportRequest(msgspec.Struct, frozen=True):
+    """The absolute path of a tar."""
+
+    path: str
+
+
+class RestoredAnswer(msgspec.Struct, frozen=True):
+    """Restoring the state `undo` brings back what was there; `secrets` have other values now."""
+
+    service: str
+    undo: str
+    secrets: tuple[str, ...] = ()
+    warning: str = ""
+
+
+class ExportRequest(msgspec.Struct, frozen=True):
+    """Write a cut or a branch, or else the data as they are, to a new file at this absolute path."""
+
+    path: str
+    state: str = ""
+
+
+class ExportedAnswer(msgspec.Struct, frozen=True):
+    """The tar; the names of the secrets in it, and of those that cannot be read on this computer."""
+
+    path: str
+    files: int
+    size_bytes: int
+    secrets: tuple[str, ...] = ()
+    secrets_missing: tuple[str, ...] = ()
+
+
+class OpenRequest(msgspec.Struct, frozen=True):
+    """Run a cut or a branch, or else a copy of the data as they are, under this name, or else `SERVICE-old`."""
+
+    state: str = ""
+    name: str = ""
+
+
+class TakeOverRequest(msgspec.Struct, frozen=True):
+    """Go on from what this computer has."""
+
+    computer: str
+
+
+class RollbackRequest(msgspec.Struct, frozen=True):
+    """`data`: those of before the update come back too."""
+
+    data: bool = False
+
+
+class RolledBackAnswer(msgspec.Struct, frozen=True):
+    """The service is as `version` was, under a new number; `branch` has the data that were put aside."""
+
+    service: str
+    version: int
+    branch: str = ""
+    warning: str = ""
 
 
 class ForwardRequest(msgspec.Struct, frozen=True):

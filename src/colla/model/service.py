@@ -349,6 +349,8 @@ class Service(msgspec.Struct, frozen=True):
     frontiers: tuple[tuple[bytes, int], ...] = ()
     """Logs by their names, and up to which number its program's names count there even if their computer may run it no more."""
     origin: Origin = Origin()
+    binned_ms: int = 0
+    """When it was put into the bin (Unix time), where it is inactive and keeps all that it has; else 0."""
 
     @property
     def seats(self) -> int:

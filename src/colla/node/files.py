@@ -394,22 +394,31 @@ class Files:
 
     async def _bring(self, version: Version, transfer: Transfer) -> None:
         """Fetch what is missing of the object here."""
-        if self._objects.has(version.object):
+        await self.bring(version.object, version.node, transfer.progressed)
+
+    async def bring(
+        self,
+        object_id: ObjectId,
+        author: NodeId,
+        progressed: Callable[[Progress], None] = lambda progress: None,
+    ) -> None:
+        """Fetch what is missing of an object that `author` put. Raises `CollaError`: `fetch_failed`, `object_lost`, `disk_full`."""
+        if self._objects.has(object_id):
             return
-        found: CopiesFound = await self._ask(CountCopies((version.object,)))
+        found: CopiesFound = await self._ask(CountCopies((object_id,)))
         core = self._core()
-        likely = (*found.holders.get(version.object, ()), *core.setting.repositories_for(version.object))
-        holders = list(dict.fromkeys((*likely, version.node, *core.presence.present())))[:HOLDERS_MAX]
+        likely = (*found.holders.get(object_id, ()), *core.setting.repositories_for(object_id))
+        holders = list(dict.fromkeys((*likely, author, *core.presence.present())))[:HOLDERS_MAX]
 
         try:
-            fetched = await self._fetches.fetch(version.object, holders, transfer.progressed)
+            fetched = await self._fetches.fetch(object_id, holders, progressed)
         except BaseException as error:
-            self._post(RemnantLeft(version.object))
+            self._post(RemnantLeft(object_id))
             nothing_came = isinstance(error, FetchFailed) and not any(one.chunks for one in error.holders)
-            if nothing_came and not found.holders.get(version.object):
-                raise core.repository.loss(version.object) from error
+            if nothing_came and not found.holders.get(object_id):
+                raise core.repository.loss(object_id) from error
             raise
-        self._post(ObjectStored(version.object, fetched.size))
+        self._post(ObjectStored(object_id, fetched.size))
 
     def version(self, name: str, object_id: ObjectId = NOTHING) -> Version:
         """What the name leads to, or the version of it that led to `object_id`. Raises `CollaError("not_found")`."""

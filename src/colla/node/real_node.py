@@ -53,6 +53,8 @@ from colla.node.durable_files import has_room, unless_full
 from colla.node.files import Files
 from colla.node.findings import DISK_FULL, Damages
 from colla.node.group_folder import Joining, add_founding
+from colla.node.history.errands import HISTORY_STREAM
+from colla.node.history.historian import Historian
 from colla.node.house_door import NodePasses
 from colla.node.last_seconds import LastSeconds
 from colla.node.lid import watch_lid
@@ -219,6 +221,17 @@ class Node:
         self.relaying = Relaying(core, links, self.settings)
         self.questions = ReplicaQuestions(core, links, replicas, asking.ask)
         self.group_door = GroupDoor(core, replicas, asking, self.notices, self.files, resolver, self.data)
+        self.historian = Historian(
+            self.folder / "packing",
+            core,
+            self.data,
+            self.objects,
+            self.files,
+            links,
+            asking,
+            self.runner.post,
+            self.notices.tell,
+        )
         self.ways_door = WaysDoor(
             core, replicas, self.forwards.reach, lambda: host_names(links.my_addresses()), self.data
         )
@@ -227,7 +240,7 @@ class Node:
         self.joining = Joining(self.settings, read_key(self.folder, MEMBER_KEY).seed, asking.ask)
         self.api = Api(self.folder, ROUTES, self)
         doors = (self.gateway, self.forwards, self.relaying, self.group_door, self.ways_door, self.api)
-        for part in (self.files, self.bundle_door, *doors):
+        for part in (self.files, self.historian, self.bundle_door, *doors):
             stack.push_async_callback(part.close)
 
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
@@ -293,6 +306,7 @@ class Node:
             spawn(self.programs.await_sandbox())
             spawn(self._meet_contacts())
             spawn(self._discover())
+            spawn(self.historian.run())
             spawn(self._watch_room())
             spawn(watch_lid(lambda: bool(self.core.keeping.keepers), self._hand_over))
             spawn(self.damages.keep_verifying(self.replicas))
@@ -532,6 +546,8 @@ class Node:
             self._chores.spawn(self.tunnels.serve(peer, stream))
         elif kind == DATA_STREAM:
             self._chores.spawn(self.data.serve(peer, stream))
+        elif kind == HISTORY_STREAM:
+            self._chores.spawn(self.historian.serve(peer, stream))
         elif kind == BUNDLE_STREAM:
             self._chores.spawn(self.bundle_door.serve(stream))
         elif kind == QUESTION_STREAM:

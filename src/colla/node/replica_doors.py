@@ -27,7 +27,7 @@ from colla.access.outgoing import HEAD_BYTES_MAX, serve_outgoing
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
 from colla.client.types import NoticeReport
 from colla.core.node import Core
-from colla.core.objects.names import NOTHING, SERVICES_FOLDER
+from colla.core.objects.names import HISTORY_FOLDER, NOTHING, SERVICES_FOLDER
 from colla.core.talk.happenings import EventPublished, PublishEvent
 from colla.environments import group_protocol as protocol
 from colla.environments.protocol import (
@@ -215,7 +215,7 @@ class GroupDoor:
         found: list[protocol.OwnName] = []
         for entry in self._core().names.entries(prefix + request.query.get("prefix", "")):
             name, named = entry.path.removeprefix(prefix), entry.current.named
-            if named is None or name <= after:
+            if named is None or name <= after or name.startswith(HISTORY_FOLDER):
                 continue
             if len(found) == NAMES_MAX:
                 return _json(protocol.OwnNames(names=tuple(found), more=True))
@@ -298,7 +298,9 @@ class GroupDoor:
 
 
 def _own(service: ServiceId, name: str) -> str:
-    """The path of a service's own name in the group's file space."""
+    """The path of a service's own name in the group's file space. A program that was broken into must not reach its history."""
+    if name.startswith(HISTORY_FOLDER):
+        raise CollaError("bad_name", f"Names below {HISTORY_FOLDER} are colla's.", "Choose another name.")
     return f"{SERVICES_FOLDER}{service.hex()}/{name}"
 
 

@@ -16,7 +16,7 @@ const SILENT_MAX = 2 // So often in a row nobody may answer before the page says
 
 /** For each page: what shows it, and what it needs beside the group's state. */
 const PAGES = {
-  home: { show: Home, needs: () => ({}) },
+  home: { show: Home, needs: () => ({ binned: 'bin' }) },
   service: {
     show: Service,
     needs: (one, { services }) => services.some(each => each.name === one && each.master)

@@ -1,6 +1,7 @@
 // Home: whether everything answers, in one sentence, and the group itself as a picture that lives.
 
 import { ask, name } from './api.js'
+import { Bin, useData } from './data.js'
 import { Card, Failure, isHere, isWilling, moment, standing } from './parts.js'
 import { texts } from './texts.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -10,8 +11,12 @@ const FLIGHT_MS = 700
 
 const placesOf = service => [...new Set(service.locations.map(one => one.node_name))]
 
+/** The computers that are here and have its data, without running it. */
+const copiesOf = (service, data) => (data[service.name]?.seats || [])
+  .filter(seat => seat.has_data && seat.role !== 'former' && !placesOf(service).includes(seat.computer)).map(seat => seat.computer)
+
 /** The sentence: `[mood, first half, second half]`. */
-export function judged({ computers, services }) {
+export function judged({ computers, services }, data) {
   const { home } = texts
   const active = services.filter(one => one.active)
   const down = active.filter(one => !one.locations.length)
@@ -21,14 +26,15 @@ export function judged({ computers, services }) {
   if (lacking.length === down.length && down.length) return ['warn', ...home.downForLack(names(lacking), home.secrets)]
   if (down.length) return ['bad', ...home.down(names(down))]
   if (computers.filter(isHere).length === 1) return ['good', ...home.alone]
-  const thin = active.filter(one => placesOf(one).length < 2)
+  if (active.some(one => one.specification.keeps && !data[one.name]?.seats)) return ['good', home.safe[0], '']
+  const thin = active.filter(one => one.specification.keeps ? data[one.name].seats.some(seat => seat.needed) : placesOf(one).length < 2)
   return thin.length ? ['good', ...home.thin(names(thin))] : ['good', ...home.safe]
 }
 
-function summary({ computers, services }) {
+function summary({ computers, services }, data) {
   const { home } = texts
   const active = services.filter(one => one.active && one.locations.length)
-  const serving = new Set(active.flatMap(placesOf))
+  const serving = new Set(active.flatMap(one => [...placesOf(one), ...copiesOf(one, data)]))
   const people = some => new Set(some.map(one => one.member)).size
   if (!active.length) {
     const here = computers.filter(isHere)
@@ -81,10 +87,11 @@ function useForecast(computer, status) {
   return told.computer === computer ? told : {}
 }
 
-export function Home({ status, story }) {
+export function Home({ status, story, binned, look }) {
   const scene = useRef(null)
   const [wished, askAbout] = useState('')
-  const [mood, one, other] = judged(status)
+  const data = useData(status.services.filter(each => each.active), status)
+  const [mood, one, other] = judged(status, data)
   const computers = status.computers.filter(each => each.phase !== 'left' || each.me)
   const active = status.services.filter(each => each.active)
   // When it falls silent indeed, the picture shows what is.
@@ -94,10 +101,11 @@ export function Home({ status, story }) {
   useFlights(scene, JSON.stringify([fates, active.map(placesOf)]))
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${mood}>${one}</em> ${other}</h1>
-    <p class="sub">${summary(status)}</p>
+    <p class="sub">${summary(status, data)}</p>
     <section class="scene" ref=${scene} aria-label=${texts.home.picture} onKeyDown=${event => event.key === 'Escape' && askAbout('')}>
       ${computers.map(computer => html`<${Computer} key=${computer.node} computer=${computer}
         asked=${asked === computer.name} askAbout=${askAbout} coming=${(fates || []).filter(fate => fate.takers.includes(computer.name))}
+        copies=${asked === computer.name || !isHere(computer) ? [] : active.filter(each => copiesOf(each, data).includes(computer.name))}
         services=${fates && asked === computer.name ? [] : active.filter(each => placesOf(each).includes(computer.name))} />`)}
     </section>
     <div role="status">${fates && html`<${Forecast} computer=${asked} fates=${fates} />`}<${Failure} error=${error} /></div>
@@ -106,7 +114,8 @@ export function Home({ status, story }) {
       <${Card} title=${texts.home.next}>
         <div class="buttons"><a class="button first" href="#/people">${texts.home.invite}</a><a class="button" href="#/add">${texts.home.add}</a></div>
       <//>
-    </div>`
+    </div>
+    <${Bin} ...${{ binned, look }} />`
 }
 
 function Forecast({ computer, fates }) {
@@ -119,15 +128,16 @@ function Forecast({ computer, fates }) {
   </section>`
 }
 
-function Computer({ computer, services, coming, asked, askAbout }) {
+function Computer({ computer, services, copies, coming, asked, askAbout }) {
   const { home, what } = texts
   const on = isHere(computer)
-  const how = asked ? what.dead : standing(computer) || (services.length + coming.length ? '' : isWilling(computer) ? home.idle : home.none)
+  const how = asked ? what.dead : standing(computer) || (services.length + copies.length + coming.length ? '' : isWilling(computer) ? home.idle : home.none)
   return html`
     <article class=${`pc ${asked || computer.phase !== 'present' ? 'dark' : ''}`} aria-label=${computer.name}>
       <div class="screen">
         ${services.map(service => html`<a key=${service.id} class="chip" data-chip=${`${service.name}@${computer.name}`} href=${`#/service/${name(service.name)}`}>${service.name}</a>`)}
         ${coming.map(fate => html`<span key=${fate.service} class="chip coming" data-chip=${`${fate.service}@${computer.name}`}>${fate.service} <small>${fate.takers.length > 1 || fate.crowded ? what.mayTake : what.takes}</small></span>`)}
+        ${copies.map(service => html`<a key=${`data ${service.id}`} class="chip copy" href=${`#/service/${name(service.name)}`}>${texts.data.copy(service.name)}</a>`)}
         ${how && html`<span class="how">${how}</span>`}
       </div>
       <h2><i class=${`dot ${on && !asked ? computer.phase === 'suspected' || computer.paused || computer.draining ? 'warn' : 'good' : ''}`}></i>${computer.name}</h2>

@@ -1,6 +1,7 @@
 // One service: whether it answers, why it runs where it runs, and a button for each thing that helps.
 
 import { ask, contribute, name } from './api.js'
+import { Data } from './data.js'
 import { Card, Failure, isHere, moment, Sure, useAction } from './parts.js'
 import { sizeText, texts } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -12,8 +13,9 @@ export function Service({ about, status, why, logs, look }) {
   const service = status.services.find(one => one.name === about)
   if (!service) return html`<h1>${words.noSuch(about)}</h1><p><a class="button" href="#/">${texts.service.toHome}</a></p>`
   const places = [...new Set(service.locations.map(one => one.node_name))]
+  const { keeps } = service.specification
   const [mood, text] = !service.active ? ['', words.stopped]
-    : places.length > 1 ? ['good', words.answers(places)]
+    : places.length > (keeps ? 0 : 1) ? ['good', words.answers(places)]
     : places.length ? ['good', words.answersOne(places[0])]
     : service.secrets_missing.length ? ['warn', words.waits]
     : ['bad', words.missing]
@@ -23,7 +25,8 @@ export function Service({ about, status, why, logs, look }) {
     <${Cures} ...${{ service, places, status, look }} />
     <div class="row">
       <div>
-        ${service.active && html`<${Where} ...${{ service, places, why, look }} />`}
+        ${keeps && html`<${Data} ...${{ service, status, look }} />`}
+        ${service.active && !(keeps && places.length) && html`<${Where} ...${{ service, places, why, look }} />`}
         <${Wrote} logs=${logs} />
       </div>
       <${About} ...${{ service, look }} />
@@ -40,11 +43,11 @@ function Where({ service, places, why, look }) {
     <ul class="places">${lines.map(line => html`
       <li key=${line.node} class=${line.verdict}><b>${line.node}</b><span>${words.verdicts[line.verdict] || ''}${reason(line)}</span></li>`)}</ul>
     <${Failure} error=${failed && { message: `${failed.node}: ${failed.ending} ${failed.cause}`, hint: failed.hint }} />
-    <p class="stepper">
+    ${!service.specification.keeps && html`<p class="stepper">
       ${service.changeable && html`<button type="button" aria-label=${words.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
       <span>${words.wanted(wanted)}</span>
       ${service.changeable && html`<button type="button" aria-label=${words.more} aria-disabled=${busy} disabled=${wanted >= REPLICAS_MAX} onClick=${() => scale(wanted + 1)}>+</button>`}
-    </p>
+    </p>`}
   <//>`
 }
 
@@ -123,7 +126,7 @@ function About({ service, look }) {
       ${service.active
         ? html`<${Sure} key="stop" label=${words.stop} question=${words.stopSure} busy=${busy} run=${() => act(() => ask('POST', `${path}/deactivate`))} />`
         : html`<button key="start" type="button" class="first" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/activate`))}>${words.start}</button>`}
-      <${Sure} label=${words.remove} question=${words.removeSure(service.name)} busy=${busy} run=${() => act(() => ask('DELETE', path))} />
+      <${Sure} label=${words.remove} question=${(service.specification.keeps ? texts.data : words).removeSure(service.name)} busy=${busy} run=${() => act(() => ask('DELETE', path))} />
     </div>`}
   <//>`
 }

@@ -57,7 +57,7 @@ export const texts = {
     mayTake: 'may take over',
     title: name => `If ${name} died now`,
     nothing: 'Nothing runs there, so nothing would have to move.',
-    fate: ({ staying, takers, lacks, crowded }) => {
+    fate: ({ staying, takers, lacks, crowded, data }) => {
       if (lacks === 'answer') return 'cannot be asked just now.'
       const where = `on ${list([...takers].sort(), 'or')}${crowded ? ', unless the others take the room first' : ''}`
       const why = {
@@ -65,7 +65,11 @@ export const texts = {
         files: 'This is the only copy that is here!',
         secrets: 'No other computer has its passwords.',
         master: 'No other computer may look after it.',
+        data: 'No other computer that is here has its data!',
+        seats: 'Too few of those that keep its data would be left: it waits for one to come back, or for its owner’s word.',
       }[lacks]
+      const kept = { safe: 'Nothing that was saved is lost.', moment: 'What was saved in the last moment may be lost.', behind: 'The other copies are behind: what they lack is lost.' }[data]
+      if (kept && !why) return `${staying.length ? `goes on answering from ${list(staying)}` : `is away for some seconds, then goes on ${where}`}. ${kept}`
       if (staying.length) return `goes on answering from ${list(staying)}. ${why || (takers.length ? `A new copy starts ${where}.` : '')}`
       return why ? `stops answering. ${why}` : takers.length ? `is away for a moment, then starts ${where}.` : 'is away until the copy that is starting answers.'
     },
@@ -124,6 +128,45 @@ export const texts = {
       [/disk/, 'its disk is too full'],
       [/own services|this member's services/, 'its owner runs nothing of others there'],
     ],
+  },
+  data: {
+    where: 'Where its data are',
+    copy: service => `data of ${service}`,
+    sentence: text => `${first(text).replaceAll('`', '').replace(/[.]$/, '')}.`,
+    seats: {
+      holder: 'runs it, and writes', all: 'has everything', away: 'is away', empty: 'has nothing yet', witness: 'only helps to decide who goes on',
+      asOf: when => `has them as of ${when}`,
+      behind: (writes, seconds) => `${count(writes, 'write')} behind${seconds < 1 ? '' : `, for ${seconds < 120 ? `${Math.round(seconds)} s` : `${Math.round(seconds / 60)} min`}`}`,
+    },
+    writes: {
+      consistent: 'It says “saved” only when enough of these computers have it.',
+      available: 'It goes on when cut off; if its computer dies, the last moment may be lost.',
+    },
+    wanted: seats => `${first(count(seats, 'computer'))} should keep them.`,
+    takeOver: computer => `Go on with what ${computer} has`,
+    takeOverSure: (computer, when, away) => `${computer} has what was written until ${when}. Whatever ${list(away)} saved later will be missing, and is put aside if it comes back. Go on?`,
+    history: 'History',
+    kept: 'While people write, a state is kept for every hour of a day, every day of a week, and each of four weeks.',
+    occasions: { hourly: 'hourly', update: 'before an update', restore: 'before going back', import: 'before going back, with its passwords' },
+    older: 'Show older ones',
+    open: 'Look into it',
+    opened: 'It runs beside the real one. Remove it when you are done.',
+    back: 'Go back',
+    backSure: when => `Go back to ${when}? What it has now is put aside, so you can undo this.`,
+    busy: 'Working on it…',
+    wentBack: when => `It is as it was on ${when}.`,
+    undo: 'Undo',
+    undone: 'That is undone.',
+    branches: 'Put aside',
+    branch: ({ why, computers }, until) => `${why} · on ${list(computers)}${until ? ` until ${until}` : ''}`,
+    drop: 'Delete',
+    dropSure: 'Delete it for good?',
+    removeSure: service => `Remove ${service}? It lies in the bin for 30 days, with its data.`,
+    bin: 'In the bin',
+    binned: (owner, until) => `of ${owner}, kept until ${until}`,
+    revive: 'Bring it back',
+    erase: 'Erase it',
+    eraseSure: service => `Erase ${service} with all its data and their history? Nobody can bring it back.`,
   },
   answer: {
     title: 'Did they send a line back?',

@@ -99,7 +99,7 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     taken_over_at_once: int = 256
     """Names of a computer that was taken out which a service's owner says again in one step."""
     subject_records: int = 16
-    """Of one service or one name: six keys, and as much again where a disk came back."""
+    """Of one service or one name: eight keys, and as much again where a disk came back."""
     member_bytes: int = 128 * 1024 * 1024
     """Of all computers of one member together, in all topics; and as much again for what programs write there."""
     newcomer_s: float = 30 * 24 * 3600.0

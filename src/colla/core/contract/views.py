@@ -16,7 +16,7 @@ from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
 from colla.model.record import Key, Record
-from colla.model.service import Service
+from colla.model.service import Service, SignedSpecification
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -202,5 +202,6 @@ class CatalogueView(Protocol):
         """Resolve `name` or `name--member`."""
 
     def eliminated(self, service: ServiceId) -> bool: ...
+    def before(self, service: ServiceId) -> SignedSpecification | None: ...
     def fingerprint(self) -> bytes:
         """A hash over the catalogue topic's live records: equal on nodes with equal catalogues."""

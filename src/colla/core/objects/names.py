@@ -50,6 +50,10 @@ KIND_KEY, KIND_CLOSED, KIND_ENDED = "key", "closed", "ended"
 """Beside the names of programs. Each subject there begins with the service's id; that of the tombstone `ended` is no more."""
 SERVICES_FOLDER = ".services/"
 SERVICE_PATTERN = re.compile(re.escape(SERVICES_FOLDER) + "([0-9a-f]{32})/")
+HISTORY_FOLDER = ".history/"
+"""Among the names of a service: the cuts of its data, which are not its program's to see."""
+NEEDS_MAX = 1024
+NOTE_BYTES_MAX = 512
 SEALED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
 TOPICS = (TOPIC_OBJECTS, TOPIC_PROGRAMS)
@@ -59,6 +63,7 @@ SIZE_MAX = 2**60
 NOTHING = ObjectId(b"")
 """As `expected`: the path must lead nowhere."""
 
+Needed: TypeAlias = tuple[Annotated[ObjectId, KEY], Annotated[int, Meta(ge=0, le=SIZE_MAX)]]
 Items: TypeAlias = list[tuple[Key, bytes]]
 
 
@@ -73,6 +78,15 @@ class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     folder: bool
     sealing: Sealing | None = None
     under: UnderKey | None = None
+    needs: Annotated[tuple[Needed, ...], Meta(max_length=NEEDS_MAX)] = ()
+    """Further objects without which this one is of no use: they are kept as long."""
+    note: Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)] = b""
+    """What can be known of it without getting it. Not sealed."""
+
+    @property
+    def objects(self) -> dict[ObjectId, int]:
+        """All that the name keeps, with their sizes in bytes."""
+        return {self.object: self.stored_bytes, **dict(self.needs)}
 
 
 class UnderKey(msgspec.Struct, frozen=True, array_like=True):
@@ -160,7 +174,7 @@ class Names:
         for entry in self._entries.values():
             for version in (entry.current, *entry.conflicts):
                 if version.named is not None:
-                    found[version.named.object] = version.named.stored_bytes
+                    found.update(version.named.objects)
         return found
 
     def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
@@ -168,8 +182,8 @@ class Names:
         for key, entry in self._entries.items():
             service = self._catalogue.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
             for one in (entry.current, *entry.conflicts):
-                if one.named is not None:
-                    yield one.object, one.member if service is None else service.specification.owner
+                for kept in one.named.objects if one.named is not None else ():
+                    yield kept, one.member if service is None else service.specification.owner
 
     # Reading what is a service's.
 
@@ -408,6 +422,12 @@ def service_of(path: str) -> ServiceId | None:
     """The service whose name this is; None for one of the members'."""
     found = SERVICE_PATTERN.match(path)
     return ServiceId(bytes.fromhex(found[1])) if found else None
+
+
+def is_history(path: str) -> bool:
+    """Whether it names a cut of a service's data."""
+    found = SERVICE_PATTERN.match(path)
+    return found is not None and path.startswith(HISTORY_FOLDER, found.end())
 
 
 def _service_at(key: Key) -> ServiceId:

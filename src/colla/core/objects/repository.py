@@ -46,7 +46,7 @@ from colla.core.objects.copies import (
     KeepCopy,
     Upkeep,
 )
-from colla.core.objects.names import Names
+from colla.core.objects.names import Names, is_history, service_of
 from colla.core.services.catalogue import KIND_SPEC, authorised, decode_spec
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
@@ -251,8 +251,14 @@ class References:
     def names_of(self, object_id: ObjectId) -> list[str]:
         """The services that run from it and the paths that lead to it now, as parts of a sentence."""
         services = [one for one in self._catalogue.services() if one.specification.object == object_id]
-        paths = [entry.path for entry in self._names.entries() if entry.current.object == object_id]
-        return [f"the service {one.name}" for one in services] + [repr(path) for path in paths]
+        named = (entry.current.named for entry in self._names.entries())
+        paths = [one.path for one in named if one is not None and object_id in one.objects]
+        return [f"the service {one.name}" for one in services] + list(dict.fromkeys(map(self._called, paths)))
+
+    def _called(self, path: str) -> str:
+        service = service_of(path) if is_history(path) else None
+        known = self._catalogue.service(service) if service else None
+        return f"a part of the history of {known.name}" if known else repr(path)
 
     def _look(self) -> dict[ObjectId, int]:
         return {one.object: one.object_bytes for one in self._specifications()}
@@ -263,6 +269,8 @@ class References:
             changing = (service.specification.owner, service.owner, *service.delegates)
             for record in authorised(self._membership, versions, *changing):
                 yield decode_spec(record.body).specification
+            if (before := self._catalogue.before(service.id)) is not None:
+                yield before
             yield service.specification
 
     def members(self) -> Iterator[tuple[ObjectId, MemberId]]:

@@ -1,7 +1,8 @@
 """The existing services, as their records and the membership say.
 
 What is wanted of a service is spread over keys of one subject, its id, so that concurrent changes of different matters do not meet:
-`spec` (what it is), `wanted` (active or not), `replicas` (how many), `adopted` (whose it is now), `delegates` (who else may change
+`spec` (what it is), `before` (what it was until its last update), `wanted` (active, or not, or in the bin),
+`replicas` (how many), `adopted` (whose it is now), `delegates` (who else may change
 it), `runs_on` (whose computers may run it), `origin` (where its data begin), `gone` (the tombstone, without a body); and one key for each `secret`, with its name behind
 the id. The bodies are part of the storage and wire format; those of other kinds are kept and forwarded, whatever they hold.
 
@@ -45,6 +46,7 @@ from colla.model.service import (
 )
 
 KIND_SPEC = "spec"
+KIND_BEFORE = "before"
 KIND_WANTED = "wanted"
 KIND_REPLICAS = "replicas"
 KIND_GONE = "gone"
@@ -54,7 +56,7 @@ KIND_RUNS_ON = "runs_on"
 KIND_ORIGIN = "origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
-    *(KIND_SPEC, KIND_WANTED, KIND_REPLICAS),
+    *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_GONE),
 )
 DELEGATES_MAX = 64
@@ -64,10 +66,11 @@ PAST_MAX = 64
 KEYS_MAX = 64
 """Computers for which the key of one secret is wrapped."""
 VERSION_MAX = 2**53
+BINNED_MS_MAX = 2**47
 
 
 class Specified(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `spec`. `claimed` is the stamp with which the name was first claimed; None: this record's.
+    """The body of `spec` and `before`. `claimed` is the stamp with which the name was first claimed; None: this record's.
 
     The specification's `runs_on` is empty here: `runs_on` records say it.
     """
@@ -82,6 +85,7 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
 
     active: bool
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+    binned_ms: Annotated[int, Meta(ge=0, le=BINNED_MS_MAX)] = 0
 
 
 class Replicas(msgspec.Struct, frozen=True, array_like=True):
@@ -179,7 +183,7 @@ def check_record(record: Record) -> None:
         return
     if len(subject) != RANDOM_ID_BYTES:
         raise ValueError("the subject is no service's id")
-    if kind == KIND_SPEC:
+    if kind in (KIND_SPEC, KIND_BEFORE):
         _check_spec(decode_spec(body), ServiceId(subject))
     elif kind == KIND_WANTED:
         decode_wanted(body)
@@ -347,6 +351,13 @@ class Catalogue:
     def eliminated(self, service: ServiceId) -> bool:
         return service in self._gone
 
+    def before(self, service: ServiceId) -> SignedSpecification | None:
+        """What an existing service was until its last update, with the version that it showed then."""
+        existing = self._entries[service].service
+        changing = (existing.specification.owner, existing.owner, *existing.delegates)
+        records = self._valid(KIND_BEFORE, service, *changing)
+        return decode_spec(records[0].body).specification if records else None
+
     def fingerprint(self) -> bytes:
         return self._records.contents(TOPIC_CATALOGUE)
 
@@ -420,7 +431,9 @@ class Catalogue:
         self._check_change(specification, author, service)
         claimed = entry.claimed if specification.name == before.name else None
         body = encode_body(Specified(entry.nonce, claimed, specification))
-        return [*entrusting, (Key(KIND_SPEC, service), body)]
+        former = (Key(KIND_BEFORE, service), encode_body(Specified(entry.nonce, None, before)))
+        remembered = [former] if is_update(before, specification) else []
+        return [*entrusting, *remembered, (Key(KIND_SPEC, service), body)]
 
     def entrust(self, service: ServiceId, runs_on: RunsOn, author: MemberId) -> Items:
         """Let these computers run the service from now on, and no others. Raises `not_found`, `not_owner`.
@@ -439,10 +452,11 @@ class Catalogue:
         epoch = min(self._changeable(service, author).service.epoch + 1, EPOCH_MAX)
         return [(Key(KIND_WANTED, service), encode_body(Wanted(True, epoch)))]
 
-    def deactivate(self, service: ServiceId, author: MemberId) -> Items:
-        """Stop the replicas; the service goes on existing. Raises `not_found`, `not_owner`."""
-        epoch = self._changeable(service, author).service.epoch
-        return [(Key(KIND_WANTED, service), encode_body(Wanted(False, epoch)))]
+    def deactivate(self, service: ServiceId, author: MemberId, binned_ms: int = 0) -> Items:
+        """Stop the replicas; the service goes on existing, perhaps in the bin. Raises `not_found`, `not_owner`."""
+        existing = self._changeable(service, author).service
+        wanted = Wanted(False, existing.epoch, existing.binned_ms or binned_ms)
+        return [(Key(KIND_WANTED, service), encode_body(wanted))]
 
     def scale(self, service: ServiceId, replicas: int, author: MemberId) -> Items:
         """Another number of replicas. Raises `not_found`, `not_owner`, `bad_replicas`, `too_many_replicas`."""
@@ -570,6 +584,7 @@ class Catalogue:
             adopted_by=adopted.owner if adopted is not None else MemberId(b""),
             delegates=delegates,
             secrets=secrets,
+            binned_ms=decode_wanted(wanted[0].body).binned_ms if wanted else 0,
             frontiers=entrusted.frontiers + (adopted.entrusted.frontiers if adopted and said else ()),
             origin=max((decode_origin(record.body) for record in origins), default=Origin()),
         )
@@ -676,6 +691,17 @@ class Catalogue:
             return
         message = f"The name {specification.name!r} is taken by another service."
         raise CollaError("name_taken", message, "Choose another name.")
+
+
+def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:
+    """The service with the files and settings of another version. What it is called, what it keeps, and who may run and reach it stay."""
+    staying = ("name", "owner", "version", "keeps", "runs_on", "public", "domains", "used_by", "origins")
+    return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})
+
+
+def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
+    """Whether there is anything to roll back between them."""
+    return with_program(before, after) != before
 
 
 def _entrusted(said: Sequence[Record], adopted: Adopted | None, owner: MemberId) -> Entrusted:

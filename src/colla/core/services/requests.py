@@ -48,6 +48,8 @@ class SetActive(Change, frozen=True):
 
     service: ServiceId
     active: bool
+    binned_ms: int = 0
+    """With a deactivation: it is in the bin since then (Unix time), until it is activated or eliminated."""
 
 
 class SetReplicas(Change, frozen=True):
@@ -159,9 +161,10 @@ class ServiceRequests:
                 return _origin_items(service, origin) + self._catalogue.modify(service, specification, me)
             case TakeOver(node=node):
                 return self._take_over(self._catalogue.changeable(service, me), node, now)
-            case SetActive(active=active):
-                change = self._catalogue.activate if active else self._catalogue.deactivate
-                return change(service, me)
+            case SetActive(active=active, binned_ms=binned_ms):
+                if active:
+                    return self._catalogue.activate(service, me)
+                return self._catalogue.deactivate(service, me, binned_ms)
             case SetReplicas(replicas=replicas):
                 return self._catalogue.scale(service, replicas, me)
             case SetSecrets(values=values):

@@ -835,6 +835,10 @@ class Supervisor:
                 [v for v in self._verdicts(known, service, now) if v.node not in taken]
             )
         }
+        if service.seats:
+            # It goes to a seat, however that spreads; and seats are given the keys of secrets ahead.
+            fit = [v.node for v in self._verdicts(after, service, now) if v.fit and v.node not in taken]
+            takers = {node: share_taken(self._capacities.get(node), service.specification) for node in fit}
         replicas = tuple(self._judged(after, node, service, now) for node in after.replicas)
         situation = Situation(
             after.wanted, replicas, len(after.offers), bool(takers), may_spare=False, trim_now=False
@@ -852,7 +856,7 @@ class Supervisor:
         if not remains(*setting.dispatchers_for(service.id)):
             return Forecast(staying, lacks="master")
         if service.lacking or not all(
-            remains(*staying, *(key.node for key in one.keys)) for one in service.secrets
+            service.seats or remains(*staying, *(key.node for key in one.keys)) for one in service.secrets
         ):
             return Forecast(staying, lacks="secrets")
         return Forecast(

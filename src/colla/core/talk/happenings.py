@@ -633,6 +633,10 @@ def _change_of_service(setting: Setting, me: MemberId, request: Any) -> Happened
             if before == specification.name:
                 return Happened("updated", f"{who} updated {before}", service, member=me)
             return Happened("renamed", f"{who} renamed {before} to {specification.name}", service, member=me)
+        case SetActive(service=service, active=False) if request.binned_ms:
+            return Happened(
+                "deactivated", f"{who} put {_service(setting, service)} into the bin", service, member=me
+            )
         case SetActive(service=service, active=active):
             done = "activated" if active else "deactivated"
             return Happened(done, f"{who} {done} {_service(setting, service)}", service, member=me)

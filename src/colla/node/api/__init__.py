@@ -2,7 +2,18 @@
 
 from typing import Any, Final
 
-from colla.node.api import audit, communication, computer, meeting, members, objects, page, passes, services
+from colla.node.api import (
+    audit,
+    communication,
+    computer,
+    data,
+    meeting,
+    members,
+    objects,
+    page,
+    passes,
+    services,
+)
 from colla.node.api.routes import Route
 
 ROUTES: Final[tuple[Route[Any, Any], ...]] = (
@@ -12,6 +23,7 @@ ROUTES: Final[tuple[Route[Any, Any], ...]] = (
     *passes.routes,
     *audit.routes,
     *services.routes,
+    *data.routes,
     *objects.routes,
     *communication.routes,
     *page.routes,

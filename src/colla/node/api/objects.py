@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from colla.client import types
-from colla.core.objects.names import NOTHING, Entry, Version, service_of
+from colla.core.objects.names import NOTHING, Entry, Version, is_history, service_of
 from colla.core.services.catalogue import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
@@ -24,7 +24,7 @@ async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
     body = call.body
     _spare_services(call, body.name)
     order = PutOrder(
-        _absolute(body.path),
+        absolute(body.path),
         body.name,
         body.sealed_for if body.sealed else None,
         body.replace,
@@ -52,7 +52,7 @@ async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
 async def _get(call: Call[types.GetRequest]) -> types.GetAnswer:
     """Write a named object to a file or folder of this computer."""
     body = call.body
-    target = _absolute(body.target)
+    target = absolute(body.target)
     wanted = object_id(body.object) if body.object else NOTHING
     version = await call.node.files.get(GetOrder(body.name, target, wanted, body.replace, body.transfer))
     assert version.named is not None
@@ -74,7 +74,7 @@ async def _list(call: Call[types.ListRequest]) -> tuple[types.ObjectReport, ...]
     body = call.body
     entries: list[Entry] = []
     for entry in call.core.names.entries(body.prefix):
-        if entry.path > body.after or not body.after:
+        if entry.path > body.after and not is_history(entry.path):
             entries.append(entry)
         if len(entries) >= body.limit:
             break
@@ -210,7 +210,8 @@ def _spare_services(call: Call[Any], name: str) -> None:
         raise CollaError("not_allowed", f"{name!r} is what {known.name} keeps.", "Ask the service's owner.")
 
 
-def _absolute(text: str) -> Path:
+def absolute(text: str) -> Path:
+    """A path of this computer that a request names. Raises `CollaError("bad_request")`."""
     path = Path(text)
     if not path.is_absolute() or "\0" in text:
         raise CollaError("bad_request", "The path must be absolute: the node has another working folder.")

@@ -44,6 +44,7 @@ from colla.node.durable_files import replace_file
 from colla.node.files import Files
 from colla.node.findings import Damages
 from colla.node.group_folder import Joining
+from colla.node.history.historian import Historian
 from colla.node.links import Links
 from colla.node.links.relays import Relaying
 from colla.node.links.router_port import RouterPort
@@ -108,6 +109,7 @@ class NodeParts(Protocol):
     objects: ObjectStore
     damages: Damages
     files: Files
+    historian: Historian
     forwards: Forwards
     gateway: GatewayDoors
     relaying: Relaying

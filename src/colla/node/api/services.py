@@ -12,7 +12,7 @@ import msgspec
 from colla.access.doorkeeper import system_tells
 from colla.client import types
 from colla.client.causes import cause_of, no_room
-from colla.core.services.catalogue import may_change
+from colla.core.services.catalogue import is_update, may_change
 from colla.core.services.decision import Candidate, unfit_reason
 from colla.core.services.keeping.requests import DescribeData
 from colla.core.services.locating import ExplainService, LocateService
@@ -35,6 +35,7 @@ from colla.model.keeping import DataStatus
 from colla.model.service import (
     NAMED_MAX,
     REPLICAS_MAX,
+    SEATS_MAX,
     Hidden,
     Keeps,
     RunsOn,
@@ -43,7 +44,9 @@ from colla.model.service import (
     SignedSpecification,
     check_secret_names,
 )
+from colla.node.api.data import cut_before, forecast_with_data
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes, object_id
+from colla.node.history.historian import erased_at_s
 from colla.node.runner import now
 
 NOTHING_EXECUTED: Final = "static"
@@ -70,13 +73,13 @@ async def _locate(call: Call[Any], service: Service) -> None:
 
 @routes.get("services")
 async def service_reports(call: Call[None]) -> tuple[types.ServiceReport, ...]:
-    """All existing services."""
+    """All existing services that are not in the bin."""
     core = call.core
     for service in core.catalogue.services():
         # Where those run that nobody here watched so far is asked first.
         if service.active and not core.user.is_watching(service.id):
             await _locate(call, service)
-    reports = [_service_report(call.node, service) for service in core.catalogue.services()]
+    reports = [_service_report(call.node, one) for one in core.catalogue.services() if not one.binned_ms]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
@@ -111,6 +114,7 @@ def _service_report(node: NodeParts, service: Service) -> types.ServiceReport:
         secrets_missing=service.lacking,
         changeable=me is not None and may_change(core.membership, me, service.owner, *service.delegates),
         forsaken=core.membership.former_member(service.owner) is not None,
+        erased_at_s=erased_at_s(service),
         runs_on=_runs_on_words(node, service),
         dispatcher_missing=not core.setting.dispatchers_for(service.id),
     )
@@ -249,6 +253,16 @@ async def check_room(call: Call[types.RoomRequest]) -> types.Done:
 async def _what_if(call: Call[None]) -> tuple[types.ForecastReport, ...]:
     """What would become of the services on a computer if it died now, as their masters would decide."""
     core, dead = call.core, call.computer(call.path["name"])
+    said = {one.service: one for one in await _masters_say(call, dead)}
+    keeping = [one for one in core.catalogue.services() if one.active and one.specification.keeps]
+    found = await asyncio.gather(
+        *(forecast_with_data(call, one, dead, said.get(core.shown_name(one))) for one in keeping)
+    )
+    return tuple((said | {one.service: one for one in found if one}).values())
+
+
+async def _masters_say(call: Call[None], dead: NodeId) -> tuple[types.ForecastReport, ...]:
+    core = call.core
 
     async def forecast(service: types.ServiceReport) -> Forecast | None:
         try:
@@ -318,7 +332,9 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
     return await call.node.questions.stats(service.id)
 
 
-@routes.post("services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", *_WRITING)
+@routes.post(
+    "services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", "in_the_bin", *_WRITING
+)
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
     body = call.body
@@ -339,6 +355,13 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     if existing is None:
         written = await call.ask(CreateService(specification, replicas, body.activate))
         return _written(call, written, created=True)
+    if existing.binned_ms:
+        name = existing.name
+        hint = f"Bring it back first (`colla activate {name}`), or erase it to begin anew (`colla eliminate {name} --erase`)."
+        raise CollaError("in_the_bin", f"{name} is in the bin, with its data.", hint)
+    warning = ""
+    if existing.specification.keeps and is_update(existing.specification, specification):
+        _, warning = await cut_before(call, existing, "update")
     written = await call.ask(ModifyService(existing.id, specification))
     if body.runs_on == (ANY,) and not existing.specification.runs_on.anybody:
         written = await call.ask(EntrustService(existing.id, RunsOn()))
@@ -346,7 +369,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
         written = await call.ask(SetReplicas(existing.id, replicas))
     if body.activate and not existing.active:
         written = await call.ask(SetActive(existing.id, True))
-    return _written(call, written)
+    return msgspec.structs.replace(_written(call, written), warning=warning)
 
 
 def _keeps(
@@ -380,7 +403,15 @@ async def _deactivate(call: Call[None]) -> types.WrittenAnswer:
 
 @routes.post("services/{name}/scale", *_WRITING)
 async def _scale(call: Call[types.ScaleRequest]) -> types.WrittenAnswer:
-    """Ask for another number of replicas."""
+    """Ask for another number of replicas; of seats, where the service keeps data."""
+    service = call.service()
+    if keeps := service.specification.keeps:
+        if not 1 <= call.body.replicas <= SEATS_MAX:
+            text = f"{service.name} runs once, and 1 to {SEATS_MAX} computers keep its data."
+            raise CollaError("bad_replicas", text, "Choose one of these numbers.")
+        keeps = msgspec.structs.replace(keeps, seats=call.body.replicas)
+        specification = msgspec.structs.replace(service.specification, keeps=keeps)
+        return _written(call, await call.ask(ModifyService(service.id, specification)))
     return _written(call, await call.ask(SetReplicas(call.service().id, call.body.replicas)))
 
 
@@ -392,9 +423,11 @@ async def _runs_on(call: Call[types.RunsOnRequest]) -> types.WrittenAnswer:
 
 
 @routes.delete("services/{name}", *_WRITING)
-async def _eliminate(call: Call[None]) -> types.WrittenAnswer:
-    """Remove the service for good."""
+async def _eliminate(call: Call[types.EliminateRequest]) -> types.WrittenAnswer:
+    """Remove the service for good; one that keeps data goes into the bin first."""
     service = call.service()
+    if service.specification.keeps and not call.body.erase:
+        return _written(call, await call.ask(SetActive(service.id, False, now().wall_ms)))
     name = call.core.shown_name(service)
     written: Written = await call.ask(EliminateService(service.id))
     return types.WrittenAnswer(service.id.hex(), name, written.copies)

@@ -465,3 +465,23 @@ def test_kinds_and_fields_of_later_versions_pass(ada: Desk) -> None:
     (found,) = ada.catalogue.services()
     assert (found.replicas, found.active) == (3, False)
     assert len(ada.book.all_records(TOPIC_CATALOGUE)) == 3
+
+
+def test_the_version_before_an_update_is_remembered_and_only_by_the_owners_word(ada: Desk, eve: Desk) -> None:
+    service = ada.create("calendar")
+    assert ada.catalogue.before(service) is None
+    for name in ("calendar", "calendar", "renamed"):
+        ada.write(ada.catalogue.modify(service, specification(name, ADA, object=b"n" * 32), ADA))
+    eve.hear(ada)
+    eve.write(eve.catalogue.modify(service, specification("renamed", ADA), ADA), 9.0)
+    ada.hear(eve)
+    assert ada.catalogue.before(service) == specification("calendar", ADA)
+
+
+def test_only_an_activation_takes_a_service_out_of_the_bin(ada: Desk) -> None:
+    service = ada.create("calendar")
+    for binned_ms in (5, 0, 9):
+        ada.write(ada.catalogue.deactivate(service, ADA, binned_ms))
+        assert ada.catalogue.service(service).binned_ms == 5
+    ada.write(ada.catalogue.activate(service, ADA))
+    assert ada.catalogue.service(service).binned_ms == 0

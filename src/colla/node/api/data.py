@@ -1,0 +1,470 @@
+"""Routes about what services keep: how it stands, going back, taking it away, deciding where seats cannot (decision 0051).
+
+Each works on any computer that may ask: what needs a seat or the pen is an errand to the computer that has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from colla.client import types
+from colla.core.services.catalogue import with_program
+from colla.core.services.keeping import rules
+from colla.core.services.keeping.messages import Seating
+from colla.core.services.keeping.requests import DescribeData, TakeOver
+from colla.core.services.requests import (
+    CreateService,
+    EliminateService,
+    ModifyService,
+    SetActive,
+    SetSecrets,
+    Written,
+)
+from colla.core.services.secrets import open_value, unwrap_own
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.keeping import Branch, DataStatus, SeatContents, SeatStatus
+from colla.model.sealing import DecryptionKey
+from colla.model.service import Hidden, Keeps, Service
+from colla.node.api.objects import absolute
+from colla.node.api.routes import WRITE_ERRORS, Call, Routes
+from colla.node.history.cuts import Cut, Occasion, stored_bytes
+from colla.node.history.errands import Errand, Reply, check_asker
+from colla.node.history.historian import erased_at_s
+from colla.node.history.trees import Tree
+
+PEN_WAIT_S: Final = 60.0
+PEN_LOOK_S: Final = 0.2
+CAPTURE_WAIT_S: Final = 2.0
+MOMENT_S: Final = 2.0
+"""A copy that lacks more than this lacks more than the last moment."""
+NAME_STEM_MAX: Final = 55
+"""Leaves room in a service's name for `-old` and a number."""
+
+routes = Routes()
+_READING = ("not_found", "keeps_nothing", "not_allowed", "unreachable", "bad_data", "object_lost")
+_REPLACING = (*_READING, "no_pen", *WRITE_ERRORS)
+
+
+class Found(NamedTuple):
+    """A state: which computer gives it, and what that calls it."""
+
+    node: NodeId
+    name: str
+    cut: Cut | None = None
+
+
+def _keeps(service: Service) -> Keeps:
+    if service.specification.keeps is None:
+        raise CollaError("keeps_nothing", f"{service.name} keeps no folder.", "Deploy it with --keep FOLDER.")
+    return service.specification.keeps
+
+
+def _own(call: Call[Any]) -> Service:
+    service = call.service()
+    _keeps(service)
+    check_asker(call.core, service, call.core.identity.node)
+    return service
+
+
+async def _status(call: Call[Any], service: Service) -> DataStatus:
+    status: DataStatus = await call.ask(DescribeData(service.id))
+    return status
+
+
+def _having(status: DataStatus) -> dict[NodeId, SeatContents]:
+    """Who is here and has data: the pen's holder first, then the newest."""
+    found = [
+        (one.node, one.contents) for one in status.seats if one.contents and one.contents.position.number
+    ]
+    return dict(sorted(found, key=lambda one: (one[0] == status.holder, one[1].position), reverse=True))
+
+
+def _newest(service: Service, status: DataStatus) -> NodeId:
+    for node in (status.holder, *_having(status)):
+        if node:
+            return node
+    hint = f"`colla data {service.name}` says which have, and lists its history."
+    raise CollaError("unreachable", f"No computer that is here has the data of {service.name}.", hint)
+
+
+def _branches(status: DataStatus) -> dict[str, tuple[list[NodeId], Branch]]:
+    """By their names, the newest first, each with who has it."""
+    told = [(seat.node, one) for seat in status.seats if seat.contents for one in seat.contents.branches]
+    found: dict[str, tuple[list[NodeId], Branch]] = {}
+    for node, branch in sorted(told, key=lambda one: -one[1].made_ms):
+        found.setdefault(branch.name, ([], branch))[0].append(node)
+    return found
+
+
+async def _find(call: Call[Any], service: Service, state: str) -> Found:
+    for cut in call.node.historian.cuts(service.id):
+        if cut.name == state:
+            return Found(call.core.identity.node, state, cut)
+    status = await _status(call, service)
+    if not state:
+        return Found(_newest(service, status), "")
+    if branch := _branches(status).get(state):
+        return Found(branch[0][0], state)
+    hint = f"`colla data {service.name}` lists them; a branch, while its computer is here."
+    raise CollaError("not_found", f"{service.name} has no cut or branch called {state!r}.", hint)
+
+
+async def _secrets(
+    call: Call[Any], service: Service, cut: Cut | None
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Those of the cut's time, or of now: the values that the owner can read here, and the names of the others."""
+    core, identity = call.core, call.core.identity
+    sealed = (await call.node.historian.index(cut)).secrets if cut else service.secrets
+    present, key, values = dict(core.keyring.reveal(service.id)), DecryptionKey(identity.secret.seed), {}
+    for secret in sealed if core.setting.member() == service.owner else ():
+        old = open_value(secret, unwrap_own(identity.group, service.id, secret, identity.node, key))
+        if value := present.get(secret.name) if secret in service.secrets else old:
+            values[secret.name] = value.text
+    return values, tuple(one.name for one in sealed if one.name not in values)
+
+
+async def _set_secrets(call: Call[Any], service: Service, values: Mapping[str, str]) -> None:
+    if values:
+        await call.ask(SetSecrets(service.id, tuple((name, Hidden(values[name])) for name in sorted(values))))
+
+
+# -- looking --------------------------------------------------------------------------------------------------
+
+
+@routes.get("services/{name}/data", "not_found", "keeps_nothing")
+async def _data(call: Call[None]) -> types.DataReport:
+    """Where the data of a service are, how far copies are behind, its history and branches."""
+    core, service = call.core, call.service()
+    keeps, status = _keeps(service), await _status(call, service)
+    newest = next(iter(_having(status).values()), SeatContents())
+    number = max(newest.position.number, status.confirmed.number)
+    cuts, capture = call.node.historian.cuts(service.id), Reply()
+    if status.holder:
+        # Others than the owner are not told, and the rest is worth showing without it.
+        with contextlib.suppress(CollaError, TimeoutError):
+            async with asyncio.timeout(CAPTURE_WAIT_S):
+                capture = await call.node.historian.send(status.holder, Errand(service.id, "capture"))
+    before, back = core.catalogue.before(service.id), _before_update(call, service)
+    return types.DataReport(
+        service=core.shown_name(service),
+        writes=status.writes,
+        folders=keeps.folders,
+        holder=core.node_name(status.holder) if status.holder else "",
+        size_bytes=newest.size_bytes,
+        bytes_max=keeps.bytes_max,
+        seats=tuple(_seat_report(call, status, seat) for seat in status.seats),
+        history=tuple(_cut_report(cut, number) for cut in cuts),
+        history_bytes=stored_bytes(cuts),
+        branches=tuple(
+            types.BranchReport(
+                name,
+                tuple(map(core.node_name, nodes)),
+                one.made_ms / 1000,
+                one.why,
+                one.answers,
+                one.size_bytes,
+                one.until_ms / 1000,
+            )
+            for name, (nodes, one) in _branches(status).items()
+        ),
+        capture=capture.name,
+        capture_why=capture.text,
+        trouble=status.trouble,
+        advice=(*status.advice, *filter(None, [capture.trouble])),
+        version_before=before.version if before else 0,
+        cut_before=back.name if back else "",
+        erased_at_s=erased_at_s(service),
+    )
+
+
+def _seat_report(call: Call[Any], status: DataStatus, seat: SeatStatus) -> types.SeatReport:
+    contents = seat.contents or SeatContents()
+    return types.SeatReport(
+        computer=call.core.node_name(seat.node),
+        role=seat.role,
+        here=seat.contents is not None,
+        has_data=contents.position.number > 0,
+        newest=seat.node == next(iter(_having(status)), None),
+        needed=seat.contents is not None and bool(_lacks(status, seat.node)),
+        behind_writes=seat.behind_segments,
+        behind_s=seat.behind_s,
+        written_at_s=contents.written_ms / 1000,
+        disk_bytes=contents.disk_bytes,
+        trouble=seat.trouble,
+    )
+
+
+def _heirs(status: DataStatus, dead: NodeId) -> list[SeatStatus]:
+    """The seats from which the service could go on without that computer; voters, if there are any."""
+    left = [seat for seat in status.seats if seat.node != dead and seat.node in _having(status)]
+    return [seat for seat in left if seat.role == "voter"] or [seat for seat in left if seat.role == "copy"]
+
+
+def _lacks(status: DataStatus, dead: NodeId) -> str:
+    """Why its data would keep the service from going on without that computer, as in `ForecastReport`."""
+    if not _heirs(status, dead):
+        return "data"
+    voters = tuple(seat.node for seat in status.seats if seat.role == "voter")
+    witness = next((seat.node for seat in status.seats if seat.role == "witness"), None)
+    left = [seat.node for seat in status.seats if seat.contents and seat.node != dead]
+    enough = status.writes == "available" or rules.is_enough(
+        Seating(voters=voters, witness=witness, writes=status.writes), left
+    )
+    return "" if enough else "seats"
+
+
+async def forecast_with_data(
+    call: Call[Any], service: Service, dead: NodeId, said: types.ForecastReport | None
+) -> types.ForecastReport | None:
+    """What its master `said` of a program on that computer, if it runs there, and what the seats have to add; None if neither cares."""
+    status, name = await _status(call, service), call.core.node_name
+    if said is None:
+        if not status.holder or all(seat.node != dead or seat.role == "former" for seat in status.seats):
+            return None
+        lacks = _lacks(status, dead)
+        staying = () if lacks else (name(status.holder),)
+        return types.ForecastReport(
+            call.core.shown_name(service), staying, lacks=lacks, data="" if lacks else "safe"
+        )
+    if lacks := _lacks(status, dead) or said.lacks:
+        return types.ForecastReport(said.service, lacks=lacks)
+    heirs = _heirs(status, dead)
+    late = "behind" if min(seat.behind_s for seat in heirs) > MOMENT_S else "moment"
+    takers = tuple(name(seat.node) for seat in heirs if name(seat.node) in said.takers)
+    return replace(said, takers=takers or said.takers, data="safe" if status.writes == "consistent" else late)
+
+
+def _cut_report(cut: Cut, number: int) -> types.CutReport:
+    note = cut.note
+    since = max(0, number - note.position.number)
+    return types.CutReport(cut.name, note.at_s, note.occasion, note.version, cut.named.size_bytes, since)
+
+
+@routes.get("bin")
+async def _bin(call: Call[None]) -> tuple[types.BinnedReport, ...]:
+    """The services that were removed and whose data are still kept: activating one brings it back."""
+    core = call.core
+    binned = sorted((one for one in core.catalogue.services() if one.binned_ms), key=core.shown_name)
+    return tuple(
+        types.BinnedReport(core.shown_name(one), core.member_name(one.owner), erased_at_s(one))
+        for one in binned
+    )
+
+
+# -- going back -----------------------------------------------------------------------------------------------
+
+
+async def cut_before(call: Call[Any], service: Service, occasion: Occasion) -> tuple[str, str]:
+    """Put the data as they are into the history: the cut's name, or a warning. What mends a service must not wait for its history."""
+    try:
+        status = await _status(call, service)
+        if all(seat.contents for seat in status.seats) and not (_having(status) or status.confirmed.number):
+            return "", ""
+        errand = Errand(service.id, "cut", occasion=occasion, version=service.specification.version)
+        return (await call.node.historian.send(_newest(service, status), errand)).name, ""
+    except CollaError as error:
+        return "", f"The data as they were before could not be put into the history. {error}"
+
+
+async def _holder(call: Call[Any], service: Service) -> NodeId:
+    until_s = time.monotonic() + PEN_WAIT_S
+    while not (status := await _status(call, service)).holder or status.trouble:
+        if time.monotonic() > until_s:
+            text = f"No computer can write the data of {service.name} now: {status.trouble or 'none has taken the pen'}."
+            raise CollaError(
+                "no_pen", text, f"`colla data {service.name}` and `colla why {service.name}` say more."
+            )
+        await asyncio.sleep(PEN_LOOK_S)
+    return status.holder
+
+
+async def _replace(call: Call[Any], service: Service, source: Found | Tree) -> str:
+    """Returns the branch with what was there. The program that starts then is of the version that is known here."""
+    historian, holder = call.node.historian, await _holder(call, service)
+    version = (call.core.catalogue.service(service.id) or service).specification.version
+    errand = Errand(service.id, "replace", version=version)
+    if not isinstance(source, Found):
+        reply = await historian.send(holder, errand, source)
+    elif source.cut or source.node == holder:
+        reply = await historian.send(holder, replace(errand, state=source.name))
+    else:
+        reply = await historian.send(holder, errand, historian.read(source.node, service.id, source.name))
+    return reply.name
+
+
+@routes.post("services/{name}/data/restore", *_REPLACING)
+async def _restore(call: Call[types.RestoreRequest]) -> types.RestoredAnswer:
+    """Let a service go on from a cut or a branch; what it has now is kept."""
+    service = _own(call)
+    found = await _find(call, service, call.body.state)
+    secrets: dict[str, str] = {}
+    if found.cut and found.cut.note.occasion == "import":
+        secrets, missing = await _secrets(call, service, found.cut)
+        _check_readable(missing)
+    return await _restored(call, service, found, secrets)
+
+
+@routes.post("services/{name}/data/import", "bad_archive", "too_large", *_REPLACING)
+async def _import(call: Call[types.ImportRequest]) -> types.RestoredAnswer:
+    """Let a service go on from a tar on this computer, with the secrets in it; what it has now is kept."""
+    from colla.node.history.archive import Archive
+
+    service = _own(call)
+    keeps, owners = _keeps(service), service.specification.environment != "process"
+    archive = await asyncio.to_thread(Archive, absolute(call.body.path), keeps.folders, owners=owners)
+    with contextlib.closing(archive):
+        if archive.size_bytes > keeps.bytes_max:
+            text = f"The archive holds {archive.size_bytes} bytes; {service.name} may keep {keeps.bytes_max}."
+            raise CollaError(
+                "too_large", text, "Raise `bytes_max` under [keeps] in its colla.toml, and deploy it."
+            )
+        return await _restored(call, service, archive.tree(), archive.secrets)
+
+
+def _check_readable(missing: tuple[str, ...]) -> None:
+    if missing:
+        text = f"This computer cannot read the secrets {', '.join(missing)}, which belong to these data."
+        raise CollaError("not_allowed", text, "Do it on the owner's computer on which they were set.")
+
+
+async def _restored(
+    call: Call[Any], service: Service, source: Found | Tree, secrets: Mapping[str, str]
+) -> types.RestoredAnswer:
+    await _holder(call, service)
+    present, missing = await _secrets(call, service, None)
+    other = {name: value for name, value in secrets.items() if present.get(name) != value}
+    _check_readable(tuple(name for name in missing if name in other))
+    cut, warning = await cut_before(call, service, "import" if other else "restore")
+    if other and warning:
+        raise CollaError("not_ready", f"Nothing was changed, since it could not be undone. {warning}")
+    await _set_secrets(call, service, other)
+    try:
+        former = await _replace(call, service, source)
+    except CollaError:
+        await _set_secrets(call, service, {name: present[name] for name in other if name in present})
+        raise
+    return types.RestoredAnswer(
+        call.core.shown_name(service), cut if other else former, tuple(sorted(other)), warning
+    )
+
+
+def _before_update(call: Call[Any], service: Service) -> Cut | None:
+    before = call.core.catalogue.before(service.id)
+    updates = (cut for cut in call.node.historian.cuts(service.id) if cut.note.occasion == "update")
+    return next((cut for cut in updates if before and cut.note.version == before.version), None)
+
+
+@routes.post("services/{name}/rollback", "no_version", "no_cut", "not_owner", *_REPLACING)
+async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer:
+    """Bring back the version before the last update, and perhaps the data of then."""
+    core, service = call.core, _own(call) if call.body.data else call.service()
+    core.catalogue.changeable(service.id, core.setting.member())
+    name, before = core.shown_name(service), core.catalogue.before(service.id)
+    if before is None:
+        raise CollaError("no_version", f"{name} was never updated.", "Deploy the version that you want.")
+    cut = _before_update(call, service) if call.body.data else None
+    if call.body.data:
+        if cut is None:
+            hint = f"Roll back without --data, and choose a state: colla data {name}"
+            raise CollaError(
+                "no_cut", f"The history of {name} has no cut from just before that update.", hint
+            )
+        await call.node.historian.index(cut)
+        await _holder(call, service)
+    _, warning = await cut_before(call, service, "update") if service.specification.keeps else ("", "")
+    # The program first: the newer one must never meet the older data, which it would change again.
+    await call.ask(ModifyService(service.id, with_program(call.service().specification, before)))
+    if cut is None:
+        return types.RolledBackAnswer(name, before.version, warning=warning)
+    try:
+        former = await _replace(call, service, Found(core.identity.node, cut.name, cut))
+    except CollaError as error:
+        hint = f"Then: colla data restore {name} --at {cut.name}"
+        raise CollaError(error.code, f"The version is back, but not its data. {error}", hint) from None
+    return types.RolledBackAnswer(name, before.version, former, warning)
+
+
+# -- taking away, and looking into ----------------------------------------------------------------------------
+
+
+@routes.post("services/{name}/data/export", "target_exists", "folder_missing", "disk_full", *_READING)
+async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
+    """Write the data of a service, with its secrets, to a plain tar on this computer."""
+    from colla.node.history.archive import write_archive
+
+    service, target = _own(call), absolute(call.body.path)
+    found = await _find(call, service, call.body.state)
+    secrets, missing = await _secrets(call, service, found.cut)
+    files, size_bytes = await write_archive(
+        target, call.node.historian.read(found.node, service.id, found.name), secrets
+    )
+    return types.ExportedAnswer(str(target), files, size_bytes, tuple(secrets), missing)
+
+
+@routes.post("services/{name}/data/open", "name_taken", "bad_name", *_REPLACING)
+async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
+    """Run a cut or a branch as a service of its own, which is private and reaches nothing."""
+    core, historian, service = call.core, call.node.historian, _own(call)
+    found = await _find(call, service, call.body.state)
+    secrets, missing = await _secrets(call, service, found.cut)
+    _check_readable(missing)
+    names = (
+        f"{service.name[:NAME_STEM_MAX].rstrip('-')}-old{n if n > 1 else ''}" for n in itertools.count(1)
+    )
+    name = call.body.name or next(one for one in names if core.catalogue.by_name(one) is None)
+    program, before, keeps = service.specification, core.catalogue.before(service.id), _keeps(service)
+    if found.cut and before and found.cut.note.version <= before.version:
+        program = with_program(program, before)
+    alone = Keeps(keeps.folders, "available", 1, keeps.ignore, keeps.bytes_max)
+    # It would send yesterday's mail again, and write into the services that the real one uses.
+    program = replace(program, name=name, keeps=alone, public=False, domains=(), uses=(), used_by=())
+    written: Written = await call.ask(CreateService(program, 1, False))
+    beside = Service(written.service, program, False, 1)
+    try:
+        await _set_secrets(call, beside, (await _secrets(call, service, None))[0] | secrets)
+        await _replace(call, beside, historian.read(found.node, service.id, found.name))
+        await call.ask(SetActive(beside.id, True))
+    except CollaError:
+        await call.ask(EliminateService(beside.id))
+        raise
+    return types.WrittenAnswer(beside.id.hex(), name, written.copies, created=True)
+
+
+@routes.delete("services/{name}/data/{state}", *_READING, *WRITE_ERRORS)
+async def _drop(call: Call[None]) -> types.Done:
+    """Delete a branch, or a cut, for good."""
+    service = _own(call)
+    found = await _find(call, service, call.path["state"])
+    if found.cut:
+        await call.node.files.remove(found.cut.named.path, replace=True)
+    elif branch := _branches(await _status(call, service)).get(found.name):
+        for node in branch[0]:
+            await call.node.historian.send(node, Errand(service.id, "drop", found.name))
+    return types.Done()
+
+
+@routes.post(
+    "services/{name}/data/take-over", "not_found", "keeps_nothing", "not_owner", "no_need", *WRITE_ERRORS
+)
+async def _take_over(call: Call[types.TakeOverRequest]) -> types.WrittenAnswer:
+    """Let a service go on from what one computer has, without the seats that are away."""
+    core, service, node = call.core, call.service(), call.computer(call.body.computer)
+    _keeps(service)
+    core.catalogue.changeable(service.id, core.setting.member())
+    status, name = await _status(call, service), core.shown_name(service)
+    if status.holder and not status.trouble:
+        text = f"{name} is written on {core.node_name(status.holder)}: there is nothing to take over."
+        raise CollaError("no_need", text, "To move it away, run `colla drain` there.")
+    if node not in core.setting.executors_for(service.id):
+        text = f"{core.node_name(node)} is not here, or may not run {name}."
+        raise CollaError("not_found", text, f"`colla data {name}` shows who has its data.")
+    written: Written = await call.ask(TakeOver(service.id, node))
+    return types.WrittenAnswer(service.id.hex(), name, written.copies)

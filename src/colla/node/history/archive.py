@@ -1,0 +1,201 @@
+"""A state as a plain tar, which needs no colla to be read; and any tar of the kept folders as a state.
+
+Invariants: an archive is there whole or not at all, replaces no file, and only its owner can read it. Nothing is ever unpacked
+to this computer's disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import lzma
+import os
+import tarfile
+import tempfile
+import time
+import zlib
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from decimal import Decimal
+from pathlib import Path
+from struct import error as OutOfRange
+from typing import IO, Final
+
+import msgspec
+
+from colla.environments.bridge import changes
+from colla.environments.bridge.changes import FILE, FOLDER, LINK, OWN, PAGE_BYTES, Change, Entry, Pages
+from colla.model.errors import CollaError
+from colla.node.durable_files import disk_errors, sync_folder
+from colla.node.history.trees import PORTION_BYTES, Portion, Tree, portions
+
+SECRETS: Final = b"colla-secrets.json"
+"""At the top of an archive: the service's secrets, in clear, by their names."""
+SECRETS_BYTES_MAX: Final = 1 << 20
+TYPES: Final = {FILE: tarfile.REGTYPE, FOLDER: tarfile.DIRTYPE, LINK: tarfile.SYMTYPE}
+TEXT: Final = ("utf-8", "surrogateescape")
+BROKEN: Final = (
+    tarfile.TarError,
+    OSError,
+    EOFError,
+    zlib.error,
+    lzma.LZMAError,
+    ValueError,
+    KeyError,
+    ArithmeticError,
+    OutOfRange,
+    msgspec.DecodeError,
+)
+
+
+class _Writing:
+    def __init__(self, file: IO[bytes]) -> None:
+        self.files = 0
+        self._file = file
+        self._start = self._end = 0
+
+    def take(self, portion: Portion) -> None:
+        for change in portion:
+            if isinstance(change, Pages):
+                self._file.seek(self._start + change.first * PAGE_BYTES)
+                self._file.write(change.data)
+                continue
+            self._file.seek(self._end)
+            self._start = self._end + self._file.write(_head(change))
+            self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
+            self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (OWN, SECRETS)
+
+    def finish(self) -> int:
+        self._file.seek(self._end)
+        self._file.write(bytes(2 * tarfile.BLOCKSIZE))
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        return self._file.tell()
+
+
+def _head(entry: Entry) -> bytes:
+    info = tarfile.TarInfo(entry.path.decode(*TEXT))
+    info.type, info.mode, info.uid, info.gid = TYPES[entry.kind], entry.mode, entry.uid, entry.gid
+    info.size, info.linkname = entry.size, entry.target.decode(*TEXT)
+    info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
+    if entry.mtime_ns % 10**9:
+        info.pax_headers = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}"}
+    return info.tobuf(tarfile.PAX_FORMAT, *TEXT)
+
+
+async def write_archive(target: Path, tree: Tree, secrets: Mapping[str, str]) -> tuple[int, int]:
+    """How many files it has, and its length in bytes. Raises `CollaError`: `target_exists`, `bad_data`, and as `disk_errors`."""
+    _check_free(target)
+    with disk_errors(target), tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as folder:
+        unfinished = Path(folder) / "archive"
+        with os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            writing = _Writing(file)
+            if secrets:
+                text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
+                writing.take(
+                    [Entry(SECRETS, FILE, 0o600, 0, 0, time.time_ns(), len(text)), Pages(SECRETS, 0, text)]
+                )
+            async for portion in portions(tree):
+                # A program must not choose the secrets that it is restored with.
+                await asyncio.to_thread(
+                    writing.take, [one for one in portion if one.path.partition(b"/")[0] != SECRETS]
+                )
+            size_bytes = await asyncio.to_thread(writing.finish)
+        _check_free(target)
+        await asyncio.to_thread(unfinished.rename, target)
+        await asyncio.to_thread(sync_folder, target.parent)
+    return writing.files, size_bytes
+
+
+def _check_free(target: Path) -> None:
+    if os.path.lexists(target):
+        raise CollaError(
+            "target_exists", f"{target} exists already.", "Name another file, or move that one away."
+        )
+    if not target.parent.is_dir():
+        raise CollaError("folder_missing", f"There is no folder {target.parent}.", "Check its path.")
+
+
+class Archive:
+    """A tar, compressed or not, that has been listed. To be made on a thread, and closed. Raises `CollaError("bad_archive")`."""
+
+    def __init__(self, path: Path, folders: Sequence[str], *, owners: bool) -> None:
+        """`folders` are those that the service keeps. Without `owners` its program has only one user."""
+        self.secrets: dict[str, str] = {}
+        self._path, self._owners = path, owners
+        self._places = [changes.place_of(folder).encode() for folder in folders]
+        self._members: dict[bytes, tuple[Entry, tarfile.TarInfo | None]] = {}
+        with self._understood(), contextlib.ExitStack() as stack:
+            if not path.is_file():
+                raise ValueError("there is no such file")
+            try:
+                self._tar = stack.enter_context(tarfile.open(path, encoding=TEXT[0]))
+            except tarfile.ReadError:
+                raise ValueError("it is no tar") from None
+            self._list()
+            self.close = stack.pop_all().close
+        self.size_bytes = sum(entry.size for entry, _ in self._members.values())
+
+    async def tree(self) -> AsyncIterator[Change]:
+        """What it holds."""
+        with self._understood():
+            for entry, member in self._members.values():
+                yield entry
+                if member is not None and entry.size and (content := self._tar.extractfile(member)):
+                    for offset in range(0, entry.size, PORTION_BYTES):
+                        yield Pages(
+                            entry.path,
+                            offset // PAGE_BYTES,
+                            await asyncio.to_thread(content.read, PORTION_BYTES),
+                        )
+
+    @contextlib.contextmanager
+    def _understood(self) -> Iterator[None]:
+        try:
+            yield
+        except BROKEN as error:
+            places = " ".join(place.decode() for place in self._places)
+            hint = f"Give what `colla data export` wrote, or pack the kept folders: tar cf FILE {places}"
+            raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
+
+    def _list(self) -> None:
+        for count, member in enumerate(self._tar):
+            path = _path_of(member.name)
+            if max(count, len(self._members)) > changes.ENTRIES_MAX:
+                raise ValueError("it has too many files")
+            if path == SECRETS and (content := self._tar.extractfile(member)):
+                self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
+            elif path and not member.isdev():
+                self._add(path, member)
+        # tarfile takes an archive that breaks off between two files for a whole one.
+        assert self._tar.fileobj is not None
+        self._tar.fileobj.seek(self._tar.offset)
+        if self._tar.fileobj.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+            raise ValueError("it is not whole")
+        if not any(place in self._members for place in self._places):
+            raise ValueError("it has none of the folders that the service keeps")
+
+    def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
+        inside = any((path + b"/").startswith(place + b"/") for place in (OWN, *self._places))
+        above = member.isdir() and any(place.startswith(path + b"/") for place in self._places)
+        if not changes.is_path(path) or not (inside or above):
+            raise ValueError(f"{member.name!r} lies in no folder that the service keeps")
+        if member.islnk():
+            member = self._members[_path_of(member.linkname)][1] or member
+        names = path.split(b"/")
+        for parent in (b"/".join(names[:depth]) for depth in range(1, len(names))):
+            self._members.setdefault(parent, (Entry(parent, FOLDER, 0o755), None))
+        uid, gid = (member.uid, member.gid) if self._owners else (0, 0)
+        mode = member.mode & 0o7777
+        if member.isdir():
+            entry = Entry(path, FOLDER, mode, uid, gid)
+        elif member.issym():
+            entry = Entry(path, LINK, mode, uid, gid, target=member.linkname.encode(*TEXT))
+        else:
+            mtime_ns = int(Decimal(member.pax_headers.get("mtime", member.mtime)).scaleb(9))
+            entry = Entry(path, FILE, mode, uid, gid, mtime_ns, member.size)
+        changes.decode(changes.encode(entry)[changes.LENGTH.size :])  # Raises for what no tree can have.
+        self._members[path] = (entry, member)
+
+
+def _path_of(name: str) -> bytes:
+    return b"/".join(part for part in name.encode(*TEXT).split(b"/") if part not in (b"", b"."))

@@ -1,0 +1,262 @@
+"""A state as objects: blocks of its files, compressed and sealed, in packs; and an index that says where each lies.
+
+A cut uses the packs of the one before, so it costs what has changed. Each pack has a key of its own, which only indexes tell, and
+these are sealed as all that a service names. Invariants: equal blocks lie in one cut once; a cut needs at most `REUSED_MAX` old
+packs and about `NEW_MAX` new ones, so that one record names them; an index may be a liar's, and is read within bounds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from itertools import accumulate
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+import zstandard
+from msgspec import Meta
+
+from colla.core.objects.names import NEEDS_MAX
+from colla.environments.bridge import changes
+from colla.environments.bridge.changes import BLOCK_BYTES, PAGE_BYTES, Change, Entry, Pages
+from colla.model.errors import UNDECODABLE
+from colla.model.ids import KEY, ObjectId, digest
+from colla.model.keeping import Count
+from colla.model.manifest import Chunk, FileManifest
+from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
+from colla.model.service import SealedSecret
+from colla.node.durable_files import disk_errors
+from colla.node.history.trees import Portion, Tree, portions, unsound
+from colla.node.object_store import ObjectStore
+
+PACK_BYTES: Final = 16 << 20
+NEW_MAX: Final = 256
+REUSED_MAX: Final = 512
+SMALL_BYTES: Final = 1 << 20
+SMALL_MAX: Final = 24
+"""More small packs than these are made into one."""
+INDEX_BYTES_MAX: Final = 256 << 20
+CHUNKS_REMEMBERED: Final = 32
+"""While reading: a file that changed often has its blocks in many packs by turns."""
+HASH_BYTES: Final = 20
+
+
+class Pack(msgspec.Struct, frozen=True, array_like=True):
+    """An object of sealed blocks, one behind the other."""
+
+    object: Annotated[ObjectId, KEY]
+    size_bytes: Count
+    key: Annotated[bytes, KEY]
+
+
+class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where the content of this hash lies: in which of the index's packs, as the how-manieth, from which byte on."""
+
+    hash: bytes
+    pack: Count
+    place: Count
+    offset: Count
+    size_bytes: Annotated[int, Meta(ge=1, le=2 * BLOCK_BYTES)]
+
+
+class Listed(msgspec.Struct, frozen=True, array_like=True):
+    """An `Entry` in its own encoding, and its blocks by their numbers; the others are zeros."""
+
+    entry: bytes
+    blocks: dict[Count, Block]
+
+
+class Index(msgspec.Struct, frozen=True):
+    """One state. `secrets` are those of its time, sealed as in their records: for the owner's computers, not for all who read this."""
+
+    packs: Annotated[tuple[Pack, ...], Meta(max_length=NEEDS_MAX)] = ()
+    entries: Annotated[tuple[Listed, ...], Meta(max_length=changes.ENTRIES_MAX)] = ()
+    secrets: tuple[SealedSecret, ...] = ()
+
+
+def encode_index(index: Index) -> bytes:
+    """Raises `CollaError("bad_data")` for one that could not be read again."""
+    plain = msgspec.msgpack.encode(index)
+    if len(plain) > INDEX_BYTES_MAX:
+        raise unsound("they are too large for a history")
+    return zstandard.compress(plain)
+
+
+def decode_index(packed: bytes) -> Index:
+    """Raises `CollaError("bad_data")`."""
+    try:
+        index = msgspec.msgpack.decode(_expanded(packed, INDEX_BYTES_MAX), type=Index)
+    except (zstandard.ZstdError, *UNDECODABLE) as error:
+        raise unsound(f"their index is malformed ({error})") from None
+    if any(block.pack >= len(index.packs) for block in _blocks(index)):
+        raise unsound("their index names a pack that it has not")
+    return index
+
+
+def _expanded(packed: bytes, bytes_max: int) -> bytes:
+    if not 0 <= zstandard.frame_content_size(packed) <= bytes_max:
+        raise unsound("a part is longer than it may be")
+    return zstandard.decompress(packed)
+
+
+def _blocks(index: Index) -> Iterator[Block]:
+    return (block for listed in index.entries for block in listed.blocks.values())
+
+
+def reusable(before: Index, held: Collection[ObjectId]) -> dict[bytes, tuple[Pack, Block]]:
+    """The blocks of those packs that are `held` by somebody, and of which half is still of use."""
+    blocks = {block.hash: block for block in _blocks(before)}
+    used: Counter[Pack] = Counter()
+    for block in blocks.values():
+        used[before.packs[block.pack]] += block.size_bytes
+    good = [
+        pack
+        for pack, size in used.most_common(REUSED_MAX)
+        if pack.object in held and 2 * size >= pack.size_bytes
+    ]
+    large = [pack for pack in good if pack.size_bytes >= SMALL_BYTES]
+    chosen = set(good if len(good) - len(large) <= SMALL_MAX else large)
+    return {
+        one.hash: (before.packs[one.pack], one) for one in blocks.values() if before.packs[one.pack] in chosen
+    }
+
+
+class Packing:
+    """Makes one index. Each pack is written to the file `scratch`, of which `store` makes an object."""
+
+    def __init__(
+        self,
+        old: dict[bytes, tuple[Pack, Block]],
+        scratch: Path,
+        store: Callable[[Path], Awaitable[ObjectId]],
+    ) -> None:
+        self._old, self._scratch, self._store = old, scratch, store
+        self._compress = zstandard.ZstdCompressor(level=3).compress
+        self._numbers: dict[bytes, int] = {}
+        self._packs: dict[bytes, Pack] = {}
+        """Both by the pack's key, which it has before it has a name."""
+        self._known: dict[bytes, Block] = {}
+        self._entries: list[Listed] = []
+        self._file_bytes = 0
+        self._number, self._block = -1, bytearray()
+        self._sealed: list[bytes] = []
+        self._begin_pack()
+
+    async def run(self, tree: Tree, size_bytes: int) -> Index:
+        """Of a state of about that size. Raises `CollaError`: `bad_data`, `disk_full`, and as `store`."""
+        async for portion in portions(tree):
+            await asyncio.to_thread(self._take, portion)
+            if self._offset >= max(PACK_BYTES, size_bytes // NEW_MAX):
+                await self._end_pack()
+        self._end_block()
+        await asyncio.to_thread(self._take, [])
+        if self._offset:
+            await self._end_pack()
+        return Index(tuple(self._packs[key] for key in self._numbers), tuple(self._entries))
+
+    def _begin_pack(self) -> None:
+        self._key = os.urandom(CONTENT_KEY_BYTES)
+        self._cipher = ContentCipher(self._key)
+        self._place = self._offset = 0
+
+    async def _end_pack(self) -> None:
+        self._packs[self._key] = Pack(await self._store(self._scratch), self._offset, self._key)
+        await asyncio.to_thread(self._scratch.unlink)
+        self._begin_pack()
+
+    def _take(self, portion: Portion) -> None:
+        for change in portion:
+            if isinstance(change, Entry):
+                self._end_block()
+                self._entries.append(Listed(changes.encode(change)[changes.LENGTH.size :], {}))
+                self._file_bytes = change.size
+            else:
+                self._fill(change.first * PAGE_BYTES, memoryview(change.data))
+        with disk_errors(self._scratch), self._scratch.open("ab") as file:
+            file.writelines(self._sealed)
+        self._sealed.clear()
+
+    def _fill(self, offset: int, data: memoryview) -> None:
+        while data:
+            number, within = divmod(offset, BLOCK_BYTES)
+            if number != self._number:
+                self._end_block()
+                self._number = number
+                self._block = bytearray(min(BLOCK_BYTES, self._file_bytes - number * BLOCK_BYTES))
+            piece = data[: BLOCK_BYTES - within]
+            self._block[within : within + len(piece)] = piece
+            offset, data = offset + len(piece), data[len(piece) :]
+
+    def _end_block(self) -> None:
+        if self._number >= 0:
+            content = bytes(self._block)
+            named = digest(content)[:HASH_BYTES]
+            if named not in self._known:
+                self._known[named] = self._placed(named, content)
+            self._entries[-1].blocks[self._number] = self._known[named]
+            self._number = -1
+
+    def _placed(self, named: bytes, content: bytes) -> Block:
+        if named in self._old:
+            pack, block = self._old[named]
+            self._packs[pack.key] = pack
+            return msgspec.structs.replace(block, pack=self._numbers.setdefault(pack.key, len(self._numbers)))
+        sealed = self._cipher.seal(self._place, False, self._compress(content))
+        number = self._numbers.setdefault(self._key, len(self._numbers))
+        block = Block(named, number, self._place, self._offset, len(sealed))
+        self._sealed.append(sealed)
+        self._place, self._offset = self._place + 1, self._offset + len(sealed)
+        return block
+
+
+class Unpacking:
+    """Reads the state of an index whose packs are in this store."""
+
+    def __init__(self, index: Index, objects: ObjectStore) -> None:
+        self._index, self._objects = index, objects
+        self._layouts: dict[ObjectId, tuple[tuple[Chunk, ...], list[int]]] = {}
+        self._chunks: dict[bytes, bytes] = {}
+
+    async def tree(self) -> AsyncIterator[Change]:
+        """Raises `CollaError`: `bad_data`, and as `ObjectStore.read_chunk`."""
+        try:
+            for listed in self._index.entries:
+                entry = changes.decode(listed.entry)
+                if not isinstance(entry, Entry):
+                    raise unsound("their index lists what is no file")
+                yield entry
+                for number, block in listed.blocks.items():
+                    yield Pages(entry.path, number * (BLOCK_BYTES // PAGE_BYTES), await self._content(block))
+        except (ValueError, zstandard.ZstdError) as error:
+            raise unsound(str(error)) from None
+
+    async def _content(self, block: Block) -> bytes:
+        pack = self._index.packs[block.pack]
+        if pack.object not in self._layouts:
+            manifest = await self._objects.manifest(pack.object)
+            if not isinstance(manifest, FileManifest):
+                raise unsound("a pack is a folder")
+            self._layouts[pack.object] = (
+                manifest.chunks,
+                [0, *accumulate(one.size for one in manifest.chunks)],
+            )
+        chunks, starts = self._layouts[pack.object]
+        at, end, sealed = bisect_right(starts, block.offset) - 1, block.offset + block.size_bytes, b""
+        while at < len(chunks) and starts[at] < end:
+            sealed += (await self._chunk(chunks[at]))[max(0, block.offset - starts[at]) : end - starts[at]]
+            at += 1
+        content = _expanded(ContentCipher(pack.key).open(block.place, False, sealed), BLOCK_BYTES)
+        if digest(content)[:HASH_BYTES] != block.hash:
+            raise unsound("a block is not what their index says")
+        return content
+
+    async def _chunk(self, chunk: Chunk) -> bytes:
+        data = self._chunks.pop(chunk.id, None) or await self._objects.read_chunk(chunk.id)
+        self._chunks[chunk.id] = data
+        if len(self._chunks) > CHUNKS_REMEMBERED:
+            del self._chunks[next(iter(self._chunks))]
+        return data

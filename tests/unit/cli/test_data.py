@@ -1,0 +1,42 @@
+"""How people name a state of the past."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from colla.cli.data import chosen, parse_moment
+from colla.client.types import CutReport, DataReport
+from colla.model.errors import CollaError
+
+
+def at(text: str) -> float:
+    return datetime.fromisoformat(f"2027-02-{text}").timestamp()
+
+
+@pytest.mark.parametrize(
+    ("said", "meant"),
+    [
+        ("14:05", "10 14:05:59"),
+        ("14:06", "09 14:06:59"),
+        ("9:00:00", "10 09:00:00"),
+        ("yesterday", "09 23:59:59"),
+        ("yesterday 00:30", "09 00:30:59"),
+        ("2027-02-01 18:00", "01 18:00:59"),
+        ("3h ago", "10 11:05:20"),
+    ],
+)
+def test_a_time_is_the_last_such_one(said: str, meant: str) -> None:
+    assert int(parse_moment(said, at("10 14:05:20"))) == at(meant)
+
+
+def test_the_cut_is_the_last_until_then_and_never_a_later_one() -> None:
+    cuts = tuple(CutReport(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14))
+    report = DataReport("wiki", "consistent", (), "", 0, 0, history=cuts)
+    assert {chosen(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
+        "cut-14"
+    }
+    for wrong, why in (("2027-02-01 13:59", "begins"), ("14", "no cut"), ("25:00", "no cut")):
+        with pytest.raises(CollaError, match=why):
+            chosen(report, wrong)
