@@ -162,6 +162,7 @@ NOTICES = {
     "spare_started": "A computer fell silent: one replica more was offered to another, to be safe.",
     "stepped_down": "This node masters a service no more.",
     "stop_failed": "A replica on this computer could not be stopped.",
+    "unkept": "A replica writes where nothing is kept; the text says what to add to colla.toml.",
     "took_over": "This node masters a service from now on.",
     "trimmed": "A replica more than wanted is stopped.",
 }

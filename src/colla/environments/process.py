@@ -98,6 +98,8 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     """What the command that checks the program found last."""
     overfull: str | None = None
     """Why the bridge has ended it: it wrote too much, or what it writes could not be followed."""
+    unkept: str = ""
+    """Where in its scratch folder it seems to keep something."""
     ended: bool = False
     exited: int | None = None
     signal: int | None = None
@@ -240,7 +242,7 @@ def _tell_of_kept(config: dict[str, Any], folders: KeptFolders, inherited: Inher
     if APP in folders.tops:
         config["cwd"] = folders.seen(APP)
     if HOME in folders.tops:
-        config["env"]["HOME"] = folders.seen(HOME)
+        config["env"]["HOME"] = config["kept_home"] = folders.seen(HOME)
     if "RLIMIT_FSIZE" in config["rlimits"]:
         config["rlimits"]["RLIMIT_FSIZE"] += folders.keeps.bytes_max
     if "fence" in config:
@@ -309,7 +311,8 @@ def _door(socket: str, inside: bool) -> str:
 
 
 NOTES_POLL_S: Final = 0.005
-"""How often a starting replica's notes are read; nothing is polled once it is ready."""
+"""How often a starting replica's notes are read."""
+UNKEPT_POLL_S: Final = 10.0
 LAID_POLL_S: Final = 0.05
 EXEC_PIECE_BYTES: Final = 16 << 10
 TRAILER_BYTES_MAX: Final = 8
@@ -383,6 +386,11 @@ class ProcessReplica:
     async def until_laid(self) -> None:
         while read_notes(self._place.status).program is None:  # noqa: ASYNC110 - another process writes them
             await asyncio.sleep(LAID_POLL_S)
+
+    async def until_unkept(self) -> str:
+        while not (folder := read_notes(self._place.status).unkept):  # noqa: ASYNC110 - as above
+            await asyncio.sleep(UNKEPT_POLL_S)
+        return folder if re.fullmatch(r"/tmp|~/[\w.@+-]{1,40}", folder) else "~"
 
     async def _until_note(self, wanted: Callable[[Notes], bool]) -> None:
         while not wanted(read_notes(self._place.status)):  # noqa: ASYNC110 - another process writes them

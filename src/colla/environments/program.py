@@ -61,6 +61,7 @@ from colla.environments.protocol import (
     ReplicaStats,
     ReplicaStatus,
     ReplicaUnhealthy,
+    ReplicaWroteUnkept,
     SignalRequest,
     StartedReplica,
     StartRequest,
@@ -140,6 +141,14 @@ class Followed(Protocol):
 
     async def until_laid(self) -> None:
         """Return once what it keeps is laid: its start period begins only then."""
+
+
+@runtime_checkable
+class Measured(Protocol):
+    """A `Running` whose scratch folder is looked at."""
+
+    async def until_unkept(self) -> str:
+        """Return once its program seems to keep something there: `ReplicaWroteUnkept.folder`."""
 
 
 class Driver(Protocol):
@@ -362,15 +371,20 @@ class Replica:
     # --- what happens ------------------------------------------------------------------------------------
 
     async def _live(self, running: Running) -> None:
-        watch = asyncio.create_task(self._watch_health(running))
+        watches = [asyncio.create_task(watch(running)) for watch in (self._watch_health, self._watch_scratch)]
         try:
             exit = await running.until_exit()
         finally:
-            watch.cancel()
-            (problem,) = await asyncio.gather(watch, return_exceptions=True)
-            if isinstance(problem, Exception):
-                complain(f"checking {self.record.spec.replica} failed: {problem!r}")
+            for watch in watches:
+                watch.cancel()
+            for problem in await asyncio.gather(*watches, return_exceptions=True):
+                if isinstance(problem, Exception):
+                    complain(f"checking {self.record.spec.replica} failed: {problem!r}")
         await self._end(exit)
+
+    async def _watch_scratch(self, running: Running) -> None:
+        if isinstance(running, Measured):
+            self._tell(ReplicaWroteUnkept, folder=await running.until_unkept())
 
     async def _end(self, exit: Exit) -> None:
         because = self._exit_because

@@ -396,13 +396,20 @@ class ReplicaUnhealthy(Occurrence, frozen=True, kw_only=True, tag="unhealthy"):
     message: str
 
 
+class ReplicaWroteUnkept(Occurrence, frozen=True, kw_only=True, tag="unkept"):
+    """Its program seems to keep something where that ends with the replica. Told once, if at all."""
+
+    folder: str
+    """`~`, a folder in that, or `/tmp`."""
+
+
 class ReplicaExited(Occurrence, frozen=True, kw_only=True, tag="exited"):
     """Nothing of the replica runs any more."""
 
     exit: Exit
 
 
-EnvironmentEvent = ReplicaStarted | ReplicaReady | ReplicaUnhealthy | ReplicaExited
+EnvironmentEvent = ReplicaStarted | ReplicaReady | ReplicaUnhealthy | ReplicaWroteUnkept | ReplicaExited
 
 
 class Nothing(Wire, frozen=True, kw_only=True):

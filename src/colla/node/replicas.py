@@ -34,6 +34,7 @@ from colla.core.contract.events import (
     ReplicasSurveyed,
     ReplicaStopped,
     ReplicaUnhealthy,
+    ReplicaWroteUnkept,
     StopFailed,
     SurveyedReplica,
     SurveyFailed,
@@ -494,6 +495,8 @@ class Replicas:
                     self._post(ReplicaReady(replica))
                 case protocol.ReplicaUnhealthy():
                     self._post(ReplicaUnhealthy(replica, event.message))
+                case protocol.ReplicaWroteUnkept():
+                    self._post(ReplicaWroteUnkept(replica, event.folder))
                 case protocol.ReplicaExited():
                     self._gone(replica)
                     if event.exit.reason != "stopped":

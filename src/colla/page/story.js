@@ -5,7 +5,7 @@ import { texts } from './texts.js'
 
 const KEPT = 200
 const TOGETHER_S = 20
-const PLAIN = ['joined', 'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'eliminated', 'adopted',
+const PLAIN = ['unkept', 'joined', 'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'eliminated', 'adopted',
   'role_changed', 'removed', 'retired', 'left']
 
 export class Story {

@@ -230,7 +230,9 @@ def test_a_deploy_brings_code_and_leaves_what_the_program_wrote(followed):
 def test_the_beginning_is_deployed_once_and_stays(followed):
     folders = ("/data", "/app/media")
     followed.start(dict.fromkeys(("code", "data/seed", "media/photo"), b"1"), folders=folders)
-    followed.do('Path("code").write_text("spoilt"); Path("stray").touch()')
+    followed.confirm()
+    followed.confirm('Path("code").write_text("spoilt"); Path("stray").touch()')
+    assert "/app/code, which is not kept" in followed.node.condition.trouble
     followed.stop()
     followed.start({"code": b"1", "data/seed": b"2"}, folders=folders)
     assert followed.confirm('answer = Path("code").read_text(), Path("stray").exists()') == ["1", False]

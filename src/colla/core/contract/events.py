@@ -133,6 +133,13 @@ class ReplicaUnhealthy(Event, frozen=True):
     why: str
 
 
+class ReplicaWroteUnkept(Event, frozen=True):
+    """Its program seems to keep something in this folder, which ends with the replica."""
+
+    replica: ReplicaId
+    folder: str
+
+
 class ReplicaExited(Event, frozen=True):
     """The replica ended without being asked."""
 

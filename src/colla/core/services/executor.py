@@ -24,6 +24,7 @@ from colla.core.contract.events import (
     ReplicaExited,
     ReplicaReady,
     ReplicaUnhealthy,
+    ReplicaWroteUnkept,
     Resumed,
 )
 from colla.core.contract.hearing import hears
@@ -766,6 +767,17 @@ class Executor:
         """A replica fails its health check."""
         self._running.unhealthy(replica, why, now)
         self._flush(now)
+
+    @hears(ReplicaWroteUnkept)
+    def replica_wrote_unkept(self, replica: ReplicaId, folder: str, now: Instant) -> None:
+        """The service's owner is to know."""
+        if (own := self._running.table.by_id(replica)) is not None:
+            first, kept = ("", folder) if folder.startswith("~") else ("write to $COLLA_DATA and ", "/data")
+            text = (
+                f"what it writes to {folder} is lost at each deploy or move. "
+                f'To keep it, {first}add data = "{kept}" below [keeps] in colla.toml.'
+            )
+            self._setting.outbox.notify("unkept", text, service=own.service)
 
     @hears(ReplicaExited)
     def replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:

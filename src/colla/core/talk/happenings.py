@@ -70,6 +70,7 @@ TOLD_TO_ALL = {
     "replica_ready": "runs",
     "replica_stopped": "stopped",
     "refused": "refused",
+    "unkept": "unkept",
     "keys_given": "keys_given",
     "branched": "branched",
 }
@@ -225,6 +226,8 @@ class Happenings:
     TOPICS = (TOPIC_EVENTS, TOPIC_HAPPENINGS)
 
     def __init__(self, setting: Setting, book: RecordBook, writes: Writes) -> None:
+        self._unkept: dict[ServiceId, dict[NodeId, str]] = {}
+        self._unkept_place = 0
         self._setting = setting
         self._book = book
         self._writes = writes
@@ -403,6 +406,17 @@ class Happenings:
                 event = Happened(one.kind, one.text, one.service, one.about_node, one.about_member)
                 found.append(Trace(one.at_ms, one.author, event))
         return found
+
+    def unkept(self) -> dict[ServiceId, dict[NodeId, str]]:
+        """What computers have told, since a service was last updated, of its writing where nothing is kept."""
+        for place, record in self.journal.after(self._unkept_place):
+            one = self._read(place, record)
+            if one is not None and one.kind == "unkept" and self._setting.catalogue.service(one.service):
+                self._unkept.setdefault(one.service, {})[one.author] = one.text
+            elif one is not None and one.kind in ("updated", "eliminated"):
+                self._unkept.pop(one.service, None)
+        self._unkept_place = self.journal.last
+        return self._unkept
 
     # What the group tells.
 

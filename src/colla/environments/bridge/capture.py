@@ -15,6 +15,7 @@ import dataclasses
 import heapq
 import json
 import os
+import stat
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -40,6 +41,7 @@ from .changes import (
     is_path,
 )
 from .escort import FREEZE_S_MAX
+from .laying import IN_APP
 from .tree import (
     MISSING,
     SQLITE,
@@ -115,6 +117,8 @@ class Capture:
         """Of the files that were put aside in it."""
         self._too_much: set[bytes] = set()
         self._unreadable: set[bytes] = set()
+        self._beside = b""
+        """A file that was written beside what is kept of the program's folder."""
         self._not_followed: dict[bytes, str] = {}
 
     def close(self) -> None:
@@ -154,6 +158,8 @@ class Capture:
         trouble = self.problem
         if self._unreadable and not trouble:
             trouble = f"{shown(min(self._unreadable))} is not saved: let the program make it readable, or its path shorter."
+        if self._beside and not trouble:
+            trouble = f"It writes {shown(self._beside)}, which is not kept. If that matters, deploy it with `--keep .`"
         return Condition(
             "sqlite" if self.databases else "cuts",
             "; ".join(reasons) or "it has written to no SQLite database",
@@ -219,7 +225,7 @@ class Capture:
             self._aside.truncate(ASIDE_KEPT_BYTES)
         if whole and stood_still and len(heads) == len(self.databases) and not self._too_much:
             return self._end_batch(self.pause_s)
-        self._given_up += self.pause_s >= FREEZE_S_MAX
+        self._given_up += self.pause_s >= FREEZE_S_MAX or not stood_still
         return False
 
     def _end_batch(self, pause_s: float) -> bool:
@@ -249,6 +255,13 @@ class Capture:
                 self.stirred_at = time.monotonic()
                 if database_of(path) not in self.databases:
                     self._touch(path, much)
+            elif path.startswith(IN_APP) and not self._beside and not self._scope.covers(path):
+                found = self._tree.stat(path)
+                self._beside = (
+                    database_of(path)
+                    if found and found.st_size and stat.S_ISREG(found.st_mode) and much == WRITTEN
+                    else b""
+                )
 
     def _notice_silent(self) -> None:
         """Also what inotify does not tell."""

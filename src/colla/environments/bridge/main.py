@@ -17,7 +17,7 @@ goes on, and its end is known, whatever happens to the environment or the agent.
 - reaps orphans and leaves no process behind when the program ends.
 
 Notes are JSON lines in the status file: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent": [port]}, {"check": text},
-{"failed": text}, {"overfull": text}, {"exited": code|null, "signal": n|null}.
+{"failed": text}, {"overfull": text}, {"unkept": folder}, {"exited": code|null, "signal": n|null}.
 
 It runs as a package of its own, with nothing else of colla in sight.
 """
@@ -67,7 +67,7 @@ class Bridge:
         self.finder = Finder(config, self.port, self.selector, self.note)
         self.joints: dict[int, Joint] = {}
         self.accepting = False
-        self.overfull = False
+        self.overfull = self.unkept = False
         self.program = 0
         self.program_status: int | None = None
         self.outputs: list[Output] = []
@@ -230,6 +230,9 @@ class Bridge:
     def measure(self) -> float | None:
         """End the program if it has written too much; when to measure again (seconds from now)."""
         again, too_much = self.room.step()
+        if self.room.growing and not self.unkept:
+            self.unkept = True
+            self.note(unkept=self.room.growing)
         if too_much and not self.overfull:
             self.overfull = True
             self.note(overfull=f"it wrote {too_much} into its scratch folder")
@@ -809,16 +812,24 @@ REST_FACTOR = 20.0
 FILES_MAX = 100_000
 DEPTH_MAX = 100
 BLOCK_BYTES = 512
+CACHES = (".cache", ".npm", ".gunicorn", "node-compile-cache")
+TMP_GROWTHS = 3
+"""Much passes through /tmp: only what is more than ever at so many measures seems to be meant to stay."""
 
 
 class Room:
     """What is left of it; asked by the loop."""
 
     def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
+        self.kept_home = config.get("kept_home")
+        """Mounted into the scratch folder, and no part of it."""
         self.files_max = files_max or FILES_MAX
         self.folders: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + PAUSE_S
+        self.growing = ""
+        """Where the program seems to keep something, as it would say: in `~`, or `/tmp`."""
+        self.tmp_bytes = self.tmp_growths = 0
         self.measured = time.monotonic()
         self.free: list[tuple[int, int]] = [free(folder) for folder in self.folders] if self.bytes_max else []
         """Bytes and files of each folder's disk at the last measure."""
@@ -851,6 +862,7 @@ class Room:
         """What is too much, in words; empty when nothing is."""
         self.measured = time.monotonic()
         files, written = 0, 0
+        filled: dict[str, int] = {}
         pending = [(folder, 0) for folder in self.folders]
         while pending:
             folder, depth = pending.pop()
@@ -861,7 +873,9 @@ class Room:
                         return f"more than {self.files_max} files"
                     with contextlib.suppress(OSError):
                         written += entry.stat(follow_symlinks=False).st_blocks * BLOCK_BYTES
-                        if entry.is_dir(follow_symlinks=False):
+                        if entry.is_file(follow_symlinks=False):
+                            filled[folder] = filled.get(folder, 0) + entry.stat(follow_symlinks=False).st_size
+                        elif entry.is_dir(follow_symlinks=False) and entry.path != self.kept_home:
                             if depth == DEPTH_MAX:
                                 return f"folders deeper than {DEPTH_MAX}"
                             pending.append((entry.path, depth + 1))
@@ -869,7 +883,23 @@ class Room:
                 break
         else:
             written += deleted_bytes(self.folders)
+            self.judge(filled)
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
+
+    def judge(self, filled: dict[str, int]) -> None:
+        """Find what is `growing`, by the bytes of files in each folder."""
+        homes, tmp_bytes = set(), 0
+        for folder, size in filled.items():
+            _, top, below, *_ = f"{folder.removeprefix(self.folders[0])}//".split("/", 3)
+            if size and below not in CACHES:
+                homes |= {f"~/{below}".rstrip("/")} if top == "home" else set()
+                tmp_bytes += size if top == "tmp" else 0
+        if tmp_bytes > self.tmp_bytes:
+            self.tmp_bytes, self.tmp_growths = tmp_bytes, self.tmp_growths + 1
+        if homes:
+            self.growing = homes.pop() if len(homes) == 1 else "~"
+        elif self.tmp_growths >= TMP_GROWTHS:
+            self.growing = "/tmp"
 
 
 def free(folder: str) -> tuple[int, int]:

@@ -76,6 +76,10 @@ async def _status(call: Call[None]) -> types.StatusReport:
         if former is not None:
             name = core.shown_name(existing)
             warnings.append(f"{name} has stopped: {former.text} `colla adopt {name}` lets it run on.")
+        elif existing.owner == core.membership.owner_of(core.identity.node):
+            # Only who runs it can know.
+            told = core.happenings.unkept().get(existing.id, {})
+            warnings += [told[at.node] for at in core.user.locations(existing.id) if at.node in told][:1]
     warnings += renewals(core)
     alone = len(core.membership.nodes()) == 1
     for service in services:
