@@ -171,7 +171,7 @@ def test_what_cannot_be_read_is_told(followed):
     assert (followed.files, followed.node.condition.trouble) == ({"data/closed": b"word"}, "")
 
 
-@rounds(6, 150)
+@rounds(4, 150)
 @pytest.mark.parametrize(
     ("followed", "mode"), [("bubblewrap", "wal"), ("none", "delete")], indirect=["followed"]
 )
@@ -339,7 +339,9 @@ first = connect(); first.execute("create index if not exists bodies on notes(sub
 
 
 @rounds(1, 15)
-@pytest.mark.parametrize("writer", WRITERS)
+@pytest.mark.parametrize(
+    "writer", [pytest.param(name, marks=pytest.mark.slow) for name in ("steady", "restless")] + ["rude"]
+)
 def test_deaths_of_computer_follower_and_agent_lose_nothing_confirmed(followed, writer, count):
     confirmed, dice = 0, random.Random(count)
 

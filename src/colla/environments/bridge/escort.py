@@ -52,6 +52,8 @@ class Kept(TypedDict):
     """For some of `folders`, a folder of this computer of which it begins as a copy if the state does not have it yet."""
     artifact: NotRequired[str]
     """The deployed folder, where the program runs in a copy of it, at `changes.APP` in the tree."""
+    filter: NotRequired[str]
+    """A filter of system calls, in hexadecimal digits, behind which the follower puts itself."""
     fence: NotRequired[dict[str, Any]]
     """Behind which the follower puts itself (`fence.fence_in`)."""
 

@@ -64,6 +64,12 @@ def fence_in(fence: dict[str, Any], port: int) -> None:
     _filter_calls(bytes.fromhex(fence["filter"]))
 
 
+def filter_calls(calls: str) -> None:
+    """The filter alone, for who needs its capabilities. Raises `OSError`."""
+    _checked(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _filter_calls(bytes.fromhex(calls))
+
+
 def _allow(rules: int, path: str, rights: int) -> None:
     try:
         fd = os.open(path, os.O_PATH | os.O_CLOEXEC)

@@ -37,7 +37,7 @@ from .changes import (
     encode,
 )
 from .escort import Kept
-from .fence import fence_in
+from .fence import fence_in, filter_calls
 from .laying import Laying
 from .tree import Known, Ledger, Scope, Tree, shown
 
@@ -278,6 +278,8 @@ def main() -> None:
     """Follow what the escort says in the one argument."""
     kept, laid, listener, escort = json.loads(sys.argv[1])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if kept.get("filter"):
+        filter_calls(kept["filter"])
     if "fence" in kept:
         fence_in(kept["fence"], 0)
     Follower(kept, laid, listener, escort).run()
