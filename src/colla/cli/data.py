@@ -19,7 +19,6 @@ from colla.cli.command import (
     YesOption,
     command,
     until,
-    wait_for_replicas,
 )
 from colla.cli.output import count_text, duration_text, list_text, moment_text, parse_duration, size_text
 from colla.client.client import Client
@@ -102,12 +101,16 @@ def _cut(report: DataReport, name: str) -> CutReport | None:
 
 async def _until_it_answers(here: Here, client: Client, before: ServiceReport, *, anew: bool = True) -> None:
     old = {each.replica for each in before.locations} if anew else set()
-    if before.active:
-        found = await wait_for_replicas(client, before.name, 1, WAIT_S, lambda running: None, old)
-        if not {each.replica for each in found.locations} - old:
-            here.out.warn(
-                f"It does not answer yet: `colla why {before.name}` and `colla logs {before.name}` say why."
-            )
+
+    def answers(now: ServiceReport) -> bool:
+        replicas = {each.replica for each in now.locations}
+        return not now.active or bool(replicas and not replicas & old)
+
+    # Failures on the way are no news: they may be what the restore has just mended.
+    if not answers(await until(lambda: client.service(before.name), answers, WAIT_S, 0.2)):
+        here.out.warn(
+            f"It does not answer yet: `colla why {before.name}` and `colla logs {before.name}` say why."
+        )
 
 
 async def show(here: Here, name: ServiceArgument) -> None:
