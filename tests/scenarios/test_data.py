@@ -355,6 +355,17 @@ def test_a_confirmed_note_that_an_old_disk_forgot_is_kept_although_it_looks_unco
     wiki.ends()
 
 
+def test_a_first_seat_without_its_disk_waits_for_slow_promises() -> None:
+    wiki = Wiki("consistent")
+    first, *others = wiki.clients.ranked()
+    for other in others:
+        wiki.do(acts.SlowDisk(at_s=0, node=other.name, flush_s=1.2))
+        wiki.do(acts.Contribute(at_s=0, node=other.name, gives=acts.Gives(environments=())))
+    wiki.do(acts.Wipe(at_s=0, node=first.name, lasts_s=0.5))
+    wiki.group.run(VOTED_OUT_S)
+    wiki.ends_whole()
+
+
 def test_an_old_disk_that_went_on_alone_does_not_beat_what_was_confirmed() -> None:
     wiki = Wiki("consistent", nodes=2)
     first, other = wiki.clients.ranked()

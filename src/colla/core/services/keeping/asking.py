@@ -61,6 +61,8 @@ class Asking:
         """When it last waited for something for which any other computer would have to wait too."""
         self.failures = 0
         self._urgent = False
+        self._seen = NOWHERE
+        """The place of the charter by which the ballot was chosen: whoever showed it may be slow to answer again."""
         self._answers: dict[NodeId, tuple[PenPromise, float]] = {}
         self._begin(None, now)
 
@@ -159,8 +161,11 @@ class Asking:
             self.excused_s = now.boot_s
         if excuse or me not in willing or not self._suffice(charter, standings, willing, now):
             return
+        place = NOWHERE if charter is None else charter.place
+        if self.ballot is not None and place < self._seen:
+            return
         if self.ballot is None:
-            epoch = service.origin.epoch
+            epoch, self._seen = service.origin.epoch, place
             term = max(
                 (one.promised.term for one in standings.values() if one.promised.epoch == epoch), default=0
             )
@@ -216,7 +221,8 @@ class Asking:
             # Who has handed over and may be asleep by now is not waited for; a holder's lease is, by the seats.
             here = [node for node in here if node in charter.voting or not is_going(setting, node)]
         # Whoever else answers may know that this computer's disk, or another's, is an old one.
-        if waited_s + GRAIN_S < config.ask_s and any(
+        patience_s = config.beat_s if self._seat.heard_s == NEVER else config.ask_s
+        if waited_s + GRAIN_S < patience_s and any(
             node in here and node not in self._answers for node in self._asked
         ):
             return False
