@@ -183,7 +183,7 @@ class Capture:
         (monotonic), and none if the programs have ended (`alone`)."""
         self._notice_silent()
         for number in range(PASSES_MAX):
-            began = time.monotonic()
+            began, touched = time.monotonic(), set(self._touched)
             self._pass()
             at_one_moment = not self.tend() or len(self.databases) <= 1 or not self.tend()
             if at_one_moment and not self._touched and not self._too_much:
@@ -191,7 +191,9 @@ class Capture:
                 if alone or not self._begun or not (self._needs_pause or unseen):
                     return self._end_batch(0.0)
                 break
-            if not alone and (number or not self._too_much) and time.monotonic() - began < SHORT_PASS_S:
+            # Files that were touched again will be so after another pass too.
+            worth_it = time.monotonic() - began > SHORT_PASS_S and not self._touched.keys() <= touched
+            if not (alone or worth_it or (self._too_much and not number)):
                 break
         return not self._too_much and time.monotonic() >= pause_from and self._cut_in_a_pause()
 
