@@ -339,7 +339,7 @@ def of_the_runner(
     )
     yield "healthcheck", bool(wanted), bool(program.health and program.health.command)
     if wanted and name not in meaning.jobs:
-        ran = checked(about).read_text().split("\0")[:-1][-len(wanted) :]
+        ran = checked(about).read_bytes().decode().split("\0")[:-1][-len(wanted) :]
         yield "healthcheck.test", [Path(wanted[0]).name, *wanted[1:]], [Path(ran[0]).name, *ran[1:]]
         times = (program.health.interval_s, program.health.timeout_s, program.health.failures_max)
         yield (

@@ -149,6 +149,10 @@ def test_variables(read: Read, said: str, meant: str) -> None:
     assert told(read(one(f"environment: {{X: '{said}'}}"), {".env": "SET=v\nEMPTY="})) == {"X": meant}
 
 
+def test_in_a_template_a_variable_that_names_itself_is_not_repeated(read: Read) -> None:
+    assert told(read(one("environment: ['A=$A|b']"), template=True)) == {"A": "|b"}
+
+
 def test_what_has_no_value_is_generated_or_asked_for(read: Read) -> None:
     text = """services:
       web: {image: 'web:$TAG', environment: [P=$DB_PASSWORD, SMTP_PASSWORD, 'L=${LICENCE:?from the shop}']}

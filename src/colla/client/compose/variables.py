@@ -108,7 +108,7 @@ class Variables:
         self.coolify |= any(ADDRESS.fullmatch(one) or GENERATED.fullmatch(one) for one in users)
         if self.coolify:
             # There all services share one table of variables, into which each writes its defaults and its environment.
-            self._defaults = assigned | defaults
+            self._defaults = {name: said for name, said in (assigned | defaults).items() if not re.search(rf"\$\{{?{re.escape(name)}\b", said)}
         for name, using in users.items():
             inside = len(using) > 1 or any(
                 DATABASE_IMAGE.search(str(services[one].get("image"))) for one in using
@@ -209,12 +209,9 @@ class Variables:
             return found
         if ADDRESS.fullmatch(name):
             return f"\0{name}\0"
-        if GENERATED.fullmatch(name) or (name in self._own_passwords and not self._assigned(name)):
+        if GENERATED.fullmatch(name) or (name in self._own_passwords and name not in self._defaults):
             return self.generate(name)
         return _OF_THE_SHELL.get(name) if found is None else found
-
-    def _assigned(self, name: str) -> bool:
-        return name in self._defaults and not re.search(rf"\$\{{?{name}\b", self._defaults[name])
 
     def kept(self, name: str, written: str | None, *, private: bool = False) -> str | None:
         """What stands for a value that is `written` beside the file, or given, or held under this name."""
