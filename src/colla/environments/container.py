@@ -97,6 +97,8 @@ CLEARING_S: Final = 30.0
 """What a runner gets to end in, once its containers are killed."""
 RUNNER_LIMITS: Final = Limits(0, 1 << 30, 0)
 """Of the runner and the follower, which reads what strangers wrote."""
+OPEN_FILES: Final = 262_144
+"""Of the runner, and so the most that a container's `ulimits` can ask for: search engines do not start with few."""
 
 
 class ContainerReplica:
@@ -255,7 +257,7 @@ class ContainerDriver:
         """Raises `EnvironmentFault` where there is no engine."""
         if sys.platform != "linux":
             raise fault("not_supported", "The container environment runs on Linux only so far.")
-        self._processes = ProcessDriver(instance, folder, "none")
+        self._processes = ProcessDriver(instance, folder, "none", OPEN_FILES)
         self._folder = folder
         self._engine = find_engine(folder)
         self._abilities = self._engine.abilities()

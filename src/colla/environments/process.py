@@ -599,12 +599,15 @@ ENTER: Final = (
 class ProcessDriver:
     """Runs programs; see `Driver`."""
 
-    def __init__(self, instance: str, folder: RuntimeFolder, isolation: str = "auto") -> None:
+    def __init__(
+        self, instance: str, folder: RuntimeFolder, isolation: str = "auto", open_files: int = OPEN_FILES
+    ) -> None:
         """`isolation` is auto, none, or bubblewrap or landlock where nothing else will do. Raises `EnvironmentFault`."""
         found, why_not = find_containment(folder.path, isolation)
         self._bubblewrap = found if isinstance(found, Bubblewrap) else None
         self._landlock = found if isinstance(found, Landlock) else None
         self._groups = ControlGroups.find()
+        self._open_files = open_files
         self._packages = PythonPackages(folder, self._bubblewrap)
         limits = _limits_that_hold(found, self._groups)
         self.info = EnvironmentInfo(
@@ -760,6 +763,7 @@ class ProcessDriver:
             )
             passed = Inherited(listener.fileno(), status, tuple(logs), control.fileno(), freezing, kept)
             told = bridge_config(spec, place, passed, packages, self._bubblewrap or self._landlock)
+            told["rlimits"]["RLIMIT_NOFILE"] = self._open_files
             config.write(msgspec.json.encode(told))
             config.seek(0)
             inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *kept]

@@ -20,6 +20,7 @@ from colla.client.compose import find_compose
 from colla.client.compose.project import Project, read_compose, staged_project
 from colla.client.compose.reading import Circumstances
 from colla.client.deploying import Said
+from colla.model.contribution import STRANGER_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.service import VOLUMES, HealthCheck, Port, Program, with_secrets
 
@@ -79,6 +80,7 @@ def test_a_file_is_one_household_that_keeps_its_volumes(read: Read) -> None:
     project = read(BLOG)
     said, (blog, db) = project.plan.specification, programs(project)
     assert (said.name, said.keeps.folders, said.ports) == ("shop", (VOLUMES,), (Port("blog", 2368),))
+    assert said.limits.processes <= STRANGER_PROCESSES_MAX, "the computers of friends take it"
     assert blog.after == {"db": "healthy"}
     assert [(m.kind, m.source, m.target) for m in db.mounts] == [
         ("volume", "rows", "/var/lib/postgresql/data")

@@ -39,6 +39,7 @@ from colla.client.deploying import CONTAINER, DeployPlan, name_like
 from colla.client.images import exposed, volumes
 from colla.client.keeps import KeepsSettings, keeps_of
 from colla.client.types import ComputerReport, Question
+from colla.model.contribution import STRANGER_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.service import (
@@ -58,12 +59,11 @@ from colla.model.service import (
 )
 
 OWN_KEYS: Final = (
-    "port", "home", "memory", "keep", "writes", "seats", "ignore", "bytes_max", "uses", "used_by", "raw", "origins", "public", "domains",
+    "port", "home", "memory", "processes", "keep", "writes", "seats", "ignore", "bytes_max", "uses", "used_by", "raw", "origins", "public", "domains",
     "labels", "runs_on",
 )  # fmt: skip
 MEMORY_EACH_BYTES: Final = 256 << 20
 """For each container that names no limit, and once more for all of them; twice that where the group has plenty."""
-PROCESSES_EACH: Final = 512
 START_S: Final = 600.0
 """Until all containers are up: a first start makes databases and migrates them."""
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
@@ -333,8 +333,8 @@ class _Reader:
             memory = known.room_bytes
         return Limits(
             memory_bytes=known.said.memory_bytes or size_bytes(self.own.get("memory")) or memory,
-            processes=sum(one.processes or PROCESSES_EACH for one in each)
-            + PROCESSES_EACH * any(not one.processes for one in each),
+            # With more, only its owner's computers would run it.
+            processes=number(self.own.get("processes"), STRANGER_PROCESSES_MAX),
         )
 
     def _copies(self) -> int:

@@ -108,7 +108,11 @@ class Variables:
         self.coolify |= any(ADDRESS.fullmatch(one) or GENERATED.fullmatch(one) for one in users)
         if self.coolify:
             # There all services share one table of variables, into which each writes its defaults and its environment.
-            self._defaults = {name: said for name, said in (assigned | defaults).items() if not re.search(rf"\$\{{?{re.escape(name)}\b", said)}
+            self._defaults = {
+                name: said
+                for name, said in (assigned | defaults).items()
+                if not re.search(rf"\$\{{?{re.escape(name)}\b", said)
+            }
         for name, using in users.items():
             inside = len(using) > 1 or any(
                 DATABASE_IMAGE.search(str(services[one].get("image"))) for one in using
