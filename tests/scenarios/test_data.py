@@ -193,9 +193,11 @@ def test_the_program_goes_on_when_its_agent_crashes(writes: Writes) -> None:
 
 
 @mostly
-@pytest.mark.parametrize("who", ["writer", "second"])
-def test_damaged_data_are_fetched_from_another_seat(writes: Writes, who: str) -> None:
-    wiki = Wiki(writes)
+@pytest.mark.parametrize(("who", "nodes"), [("writer", 3), ("second", 3), ("writer", 2)])
+def test_damaged_data_are_fetched_from_another_seat(writes: Writes, who: str, nodes: int) -> None:
+    wiki = Wiki(writes, nodes)
+    wiki.clients.every_s = None
+    wiki.group.run(0.5)
     wiki.do(acts.DamageSeat(at_s=0, node=who))
     wiki.group.run(1.0)
     wiki.ends_whole()

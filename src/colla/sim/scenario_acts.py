@@ -270,8 +270,11 @@ class Stage:
         return True
 
     def restart_stopped(self) -> bool:
-        """Start those whose goodbye has outlasted the faults; whether none is left to wait for."""
-        return all(not self.start(one) or one.starts > start for one, start in self.stopping.items())
+        """Start those whose goodbye has outlasted the faults; whether nobody stops or stands still any more."""
+        going = all(one.up or not one.runs for one in self.group.computers)
+        return going and all(
+            not self.start(one) or one.starts > start for one, start in self.stopping.items()
+        )
 
     def introduce(self, computer: Computer) -> None:
         """Its settings name all others, as after a time in the group."""

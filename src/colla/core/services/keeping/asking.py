@@ -236,7 +236,8 @@ class Asking:
             return self.ballot is not None or not rules.unheard_before_birth(setting, service, standings)
         sound = [node for node in rules.sound(standings) if node in willing]
         if charter.consistent:
-            return rules.are_enough(charter, sound)
+            promising = {node: standings[node] for node in willing}
+            return rules.are_enough(charter, sound) or rules.is_made_good(charter, promising)
         needed = [node for node, one in standings.items() if one.charter is not None]
         needed += charter.keeping if waited_s < config.lease_s else [charter.ballot.node]
         if any(node in here and node not in willing and not setting.disk_full(node) for node in needed):

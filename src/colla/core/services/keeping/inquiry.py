@@ -77,6 +77,8 @@ def lacking_text(
             wait_s = setting.config.keeping.gather_s
             return f"it waits up to {wait_s:.0f} s for {_names(setting, missing)}, where newer data may be"
         return ""
+    if rules.is_made_good(charter, standings):
+        return ""
     hindered = {
         "the disk is full on {}. Until there is room": [node for node in here if setting.disk_full(node)],
         "the disk of {} has lost data. Unless others come": [node for node in standings if node not in sound],

@@ -13,7 +13,7 @@ from colla.core.contract.setting import Setting
 from colla.core.services.keeping.messages import Charter, Mark, Seating, Standing
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
-from colla.model.keeping import PenBallot
+from colla.model.keeping import NOWHERE, PenBallot
 from colla.model.service import Origin, Service
 
 
@@ -121,6 +121,19 @@ def has_old_disk(node: NodeId, standing: Standing, marks: Iterable[Mark]) -> boo
         return True
     accepted, kept = standing.charter.place, standing.contents.position
     return any(mark.node == node and (accepted < mark.accepted or kept < mark.kept) for mark in marks)
+
+
+def is_made_good(charter: Charter, standings: Mapping[NodeId, Standing]) -> bool:
+    """Whether all who vote are here, and another has all that the last holder had before its data were damaged. Its promises are
+    whole, so nothing is to be waited for, even where nobody is enough without it.
+    """
+    node = charter.ballot.node
+    holder, counted = standings.get(node), sound(standings)
+    if holder is None or holder.charter != charter or holder.contents.position != NOWHERE:
+        return False
+    had = max((mark.kept for mark in holder.marks if mark.node == node), default=NOWHERE)
+    is_kept = any(one.contents.position >= had > NOWHERE for one in standings.values())
+    return is_kept and all(one in (node, *counted) for one in charter.voting)
 
 
 def sound(standings: Mapping[NodeId, Standing]) -> list[NodeId]:
