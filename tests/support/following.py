@@ -148,9 +148,11 @@ class Followed:
     @property
     def files(self) -> dict[str, bytes]:
         """What the node has, but for the program itself and the follower's notes."""
-        own = (b".colla/deployed", b"app/obedient.py")
+        own = (b".colla/", b"app/obedient.py")
         return {
-            os.fsdecode(path): bytes(data) for path, data in self.node.contents.items() if path not in own
+            os.fsdecode(path): bytes(data)
+            for path, data in self.node.contents.items()
+            if not path.startswith(own)
         }
 
     @contextmanager

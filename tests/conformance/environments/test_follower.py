@@ -18,7 +18,7 @@ from colla.environments.bridge.changes import LINK, Cut
 from colla.environments.control_groups import ControlGroups
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import Record, RuntimeFolder
+from colla.environments.runtime import Record, RuntimeFolder, remove_tree
 from colla.model.service import Keeps
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
@@ -304,6 +304,18 @@ def test_a_program_does_to_its_database_what_it_would_do_alone(followed):
     assert not followed.files
 
 
+@everywhere
+def test_a_database_that_somebody_uploaded_stays_as_it_is(followed):
+    upload = database_with(1)
+    followed.start()
+    followed.confirm()
+    followed.do(f"(data / 'upload').write_bytes({upload!r}); note(connect(mode='delete'))")
+    followed.stop()
+    followed.start()
+    followed.confirm("db = connect(mode=''); note(db)")
+    assert followed.files["data/upload"] == upload and followed.node.condition.how == "sqlite"
+
+
 WRITERS = {
     "steady": "def step(): write(db()); time.sleep(0.005)\nfor_ever(step)",
     "restless": "for_ever(lambda: write(db()))",
@@ -378,6 +390,17 @@ def test_the_wal_of_a_program_that_never_pauses_starts_anew_and_no_commit_is_ref
 
 
 # -- ends -----------------------------------------------------------------------------------------------------
+
+
+def test_who_deletes_colla_from_one_computer_does_not_delete_the_data_on_the_others(followed):
+    followed.start()
+    followed.confirm('(data / "note").write_text("stays")')
+    followed.follower().suspend()
+    remove_tree(followed.kept)
+    followed.follower().resume()
+    with pytest.raises(ConnectionError):
+        followed.node.mark()
+    assert followed.files == {"data/note": b"stays"} and "was deleted" in followed.until_exit().message
 
 
 def test_the_last_batch_has_last_words_and_comes_also_when_the_grace_is_over(followed):

@@ -41,7 +41,7 @@ from .changes import (
     is_path,
 )
 from .escort import FREEZE_S_MAX
-from .laying import IN_APP
+from .laying import IN_APP, note_journal
 from .tree import (
     MISSING,
     SQLITE,
@@ -68,11 +68,12 @@ TOUCHED_MAX: Final = 100_000
 DATABASES_MAX: Final = 128
 """Further ones go by cuts."""
 OPENED_LATELY_S: Final = 2.0
+"""/proc is asked until it has once shown nothing so long after a file was last opened."""
 LARGE_BYTES: Final = 4 << 20
 """A mapped file of this size is synced, if that spares reading it while nobody writes."""
 ASIDE_STEP_BYTES, ASIDE_KEPT_BYTES = 8 << 20, 64 << 20
-GIVEN_UP_MAX: Final = 5
-"""Cuts in a row, until those who wait are told."""
+GIVEN_UP_MAX, IN_VAIN_MAX = 5, 100
+"""Pauses in a row, until those who wait are told: that were too long, and that ended in no cut for whatever reason."""
 ZEROS: Final = bytes(BLOCK_BYTES)
 
 
@@ -103,6 +104,8 @@ class Capture:
         self.watch = Watch()
         self._touched = {b"": DOUBTED}
         self._open: dict[int, int] = {}
+        self._open_at = 0.0
+        self._journalled: set[bytes] = set()
         self.databases: dict[bytes, Database] = {}
         self._aside = tempfile.TemporaryFile(dir=tree.root)  # noqa: SIM115
         self._pause: Pause | None = None
@@ -112,7 +115,7 @@ class Capture:
         self._tended_at = self.stirred_at = time.monotonic()
         self.pause_s = self.paused_at = 0.0
         """Of the last pause."""
-        self._given_up = 0
+        self._given_up = self._in_vain = 0
         self._largest = Entry(b"", FILE)
         """Of the files that were put aside in it."""
         self._too_much: set[bytes] = set()
@@ -137,7 +140,7 @@ class Capture:
                 f"It holds more than it may keep ({self._bytes_max:,} bytes in {ENTRIES_MAX:,} files), so that nothing new is saved."
                 " Raise bytes_max in [keeps], or name what is not worth keeping in ignore."
             )
-        if self._given_up >= GIVEN_UP_MAX:
+        if self._given_up >= GIVEN_UP_MAX or self._in_vain >= IN_VAIN_MAX:
             most = f", most of all {shown(self._largest.path)}" if self._largest.size else ""
             return (
                 f"What it writes without a rest cannot be copied in a pause of {FREEZE_S_MAX:g} s{most}, so that nothing new is saved."
@@ -172,7 +175,10 @@ class Capture:
         if page_bytes(header) < PAGE_BYTES:
             why = "has pages below 4 KiB"
         elif header[VERSIONS] != WAL:
-            why = "has a rollback journal: its program asks for that, or has made it since its start"
+            why = "has a rollback journal: its program asks for that, or has not been started again since it first wrote to it"
+            if path in self._journalled:
+                self._journalled.remove(path)
+                note_journal(self._tree, path)
         if len(self._not_followed) < DATABASES_MAX:
             self._not_followed[path] = why
 
@@ -227,14 +233,17 @@ class Capture:
             self._aside.truncate(ASIDE_KEPT_BYTES)
         if whole and stood_still and len(heads) == len(self.databases) and not self._too_much:
             return self._end_batch(self.pause_s)
+        self._in_vain += 1
         self._given_up += self.pause_s >= FREEZE_S_MAX or not stood_still
         return False
 
     def _end_batch(self, pause_s: float) -> bool:
+        if self._tree.is_deleted():
+            raise FileNotFoundError("its folder is gone")
         if self._begun:
             self._send(Cut(round(pause_s * 1e6)))
         self._begun = self._needs_pause = False
-        self._given_up = 0
+        self._given_up = self._in_vain = 0
         return True
 
     def _change(self, change: Change) -> None:
@@ -255,6 +264,8 @@ class Capture:
         for path, much in self.watch.touched():
             if not path or self._scope.keeps(path):
                 self.stirred_at = time.monotonic()
+                if path.endswith(b"-journal") and len(self._journalled) < DATABASES_MAX:
+                    self._journalled.add(database_of(path))
                 if database_of(path) not in self.databases:
                     self._touch(path, much)
             elif path.startswith(IN_APP) and not self._beside and not self._scope.covers(path):
@@ -270,9 +281,9 @@ class Capture:
         self._notice()
         if self.watch.blind:
             self._touch(b"", DOUBTED)
-        elif not (self._open or self._pause) and time.monotonic() - self.watch.opened_at > OPENED_LATELY_S:
+        elif not (self._open or self._pause) and self._open_at - self.watch.opened_at > OPENED_LATELY_S:
             return
-        before = self._open
+        before, self._open_at = self._open, time.monotonic()
         self._open = {
             inode: much for inode, much in json.loads(self._ask("open")) if inode in self._ledger.names
         }

@@ -320,6 +320,7 @@ class Inventory:
     def __init__(self) -> None:
         self.entries: dict[bytes, Entry] = {}
         self.hashes: dict[bytes, bytes] = {}
+        self._coming: dict[bytes, bytearray] = {}
         self._taken_bytes = 0
 
     def messages(self) -> Iterator[Message]:
@@ -337,9 +338,13 @@ class Inventory:
             self.entries[message.path] = message
             self._taken_bytes += len(message.path) + len(message.target)
         elif isinstance(message, Hashes) and message.path in self.entries:
-            self.hashes[message.path] = self.hashes.get(message.path, b"") + message.data
+            self._coming.setdefault(message.path, bytearray()).extend(message.data)
             self._taken_bytes += len(message.data)
-        elif not isinstance(message, Listed):
+        elif isinstance(message, Listed):
+            while self._coming:
+                path, hashes = self._coming.popitem()
+                self.hashes[path] = bytes(hashes)
+        else:
             raise Malformed(f"{type(message).__name__} in an inventory")
         if len(self.entries) > ENTRIES_MAX or self._taken_bytes > LISTED_BYTES_MAX:
             raise Malformed("an inventory that is too long")

@@ -10,7 +10,7 @@ The bridge has one for a program, the runner of containers one for all of a hous
 Invariant: whatever becomes of the follower, nothing is held still for longer than `FREEZE_S_MAX`.
 
 They talk in lines. The follower says `laid`, `failed WHY` or `done`, and asks `open` (which files they could write to), `freeze` and `thaw` (answered `1` if all stood
-still until then). The end of its standard input tells it that the programs have ended.
+still until then). The end of its standard input tells it that the programs have ended, if `ended` is still answered then.
 """
 
 # ruff: noqa: PTH100, PTH120

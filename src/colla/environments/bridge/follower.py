@@ -154,6 +154,9 @@ class Follower:
                     if not self._laid:
                         self.ask(f"failed its data could not be laid out: {error}")
                         return
+                    if self._tree.is_deleted():
+                        self.ask("failed its folder on this computer was deleted")
+                        return
                     self._fail(
                         line,
                         f"Its data cannot be saved: {error}. See to the disk of the computer that runs it.",
@@ -209,6 +212,7 @@ class Follower:
             pace = Pace(capture, line, self._not_brought)
             while not have_ended():
                 pace.step()
+            self.ask("ended")  # The death of the escort ends our input too, while the programs write on.
             whole = capture.cut(alone=True)
             pace.tell()
             if whole:

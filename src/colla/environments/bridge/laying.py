@@ -57,6 +57,8 @@ from .tree import (
 from .wal import ROLLBACK, VERSIONS, WAL, page_bytes
 
 DEPLOYED: Final = OWN + b"/deployed"
+JOURNALLED: Final = OWN + b"/journalled-"
+"""With the `ready_name` of a database, an empty file: the program was seen to write to that one through SQLite."""
 DEPLOYED_BYTES_MAX: Final = 64 << 20
 AGED_BYTES_MIN: Final = 64 << 20
 IN_APP: Final = APP.encode() + b"/"
@@ -72,6 +74,8 @@ class Laying:
         """What gets its mode, owner and time at the end: until then its owner may write to it."""
         self._strays: list[bytes] = []
         """What is here and not kept."""
+        self._copied: list[Entry] = []
+        """What was deployed, and is new here."""
         self._changed = False
 
     # --- the node's state --------------------------------------------------------------------------------
@@ -160,9 +164,21 @@ class Laying:
                     Known(entry, self.ledger.known[path].hashes, stamp_of(found), is_young(found))
                 )
         self._let_age()
-        for entry in [*(known.entry for known in self.ledger.known.values()), *self._unsettled.values()]:
+        # Any other database may be somebody's upload, of which not a byte must change.
+        for entry in [*self._journalled(), *self._copied]:
             self._switch_to_wal(entry)
         return left
+
+    def _journalled(self) -> list[Entry]:
+        """The databases of which there is a note; the notes of those that are gone go too."""
+        notes, found = {path for path in self.ledger.below.get(OWN, ()) if path.startswith(JOURNALLED)}, []
+        for path, known in self.ledger.known.items():
+            if notes and (note := _note_of(path)) in notes:
+                notes.remove(note)
+                found.append(known.entry)
+        for note in notes:
+            self._remove(note)
+        return found
 
     def _let_age(self) -> None:
         """The first cut reads again whatever was young when the program started: where that is much, waiting is quicker."""
@@ -265,7 +281,8 @@ class Laying:
             return
         if not source.owners:  # Deployed files are shown read-only, and have no time of their own.
             entry = dataclasses.replace(entry, mode=entry.mode | stat.S_IWUSR, mtime_ns=time.time_ns())
-        self._make(dataclasses.replace(entry, path=path))
+        self._copied.append(entry := dataclasses.replace(entry, path=path))
+        self._make(entry)
         if entry.kind == FILE:
             with source.open(there) as read, self._tree.open(path, os.O_WRONLY) as file:
                 for offset in range(0, entry.size, BLOCK_BYTES):
@@ -325,6 +342,20 @@ class Laying:
             if not (is_folder and path in self._scope.fixed):
                 with self._tree.at(path) as (folder, name):
                     (os.rmdir if is_folder else os.unlink)(name, dir_fd=folder)
+
+
+def note_journal(tree: Tree, database: bytes) -> None:
+    """Have it switched to WAL at the next start. A program that has spoilt our folder of notes goes on by cuts."""
+    with unless_missing(), contextlib.suppress(FileExistsError, PermissionError):
+        if tree.stat(OWN) is None:
+            with tree.at(OWN) as (root, name):
+                os.mkdir(name, 0o700, dir_fd=root)
+        with tree.open(_note_of(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL):
+            pass
+
+
+def _note_of(database: bytes) -> bytes:
+    return JOURNALLED + ready_name(database).encode()
 
 
 def _write(file: int, data: bytes, offset: int) -> None:

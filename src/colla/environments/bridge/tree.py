@@ -74,6 +74,10 @@ class Tree:
     def close(self) -> None:
         os.close(self._root)
 
+    def is_deleted(self) -> bool:
+        """The root itself, which no program can reach: it was this computer's owner."""
+        return not os.fstat(self._root).st_nlink
+
     @contextlib.contextmanager
     def at(self, path: bytes) -> Iterator[tuple[int, bytes]]:
         """The folder in which it lies, and its name there."""

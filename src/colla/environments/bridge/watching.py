@@ -94,8 +94,6 @@ def open_to_writes(pids: Iterable[int]) -> dict[int, int]:
     found: dict[int, int] = {}
     for pid in pids:
         # What fails has ended, or was closed, meanwhile.
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
-            found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
         with contextlib.suppress(OSError):
             for number in os.listdir(f"/proc/{pid}/fd"):
                 with contextlib.suppress(OSError):
@@ -105,6 +103,9 @@ def open_to_writes(pids: Iterable[int]) -> dict[int, int]:
                             flags = int(FLAGS.findall(info.read())[0], 8)
                         if flags & os.O_ACCMODE:
                             found[file.st_ino] = DOUBTED if flags & os.O_DIRECT else OPEN
+        # In this order, since a file is mapped first and closed then.
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
+            found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
     return found
 
 
