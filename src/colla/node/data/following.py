@@ -81,6 +81,8 @@ class Following:
         """The segment with which the last mark was answered."""
         self._answered = seat.head.position.number
         self._noticed_s = float("-inf")
+        self._broken_s: float | None = None
+        """Since when talks break off without having answered a mark that waits."""
 
     @property
     def superseded(self) -> bool:
@@ -166,8 +168,19 @@ class Following:
             except BROKEN_OFF as error:
                 log.debug("data of %s: the follower: %r", short(seat.service), error)
                 seat.failed(error)
+                self._broke_off()
             await asyncio.sleep(pause_s)
             pause_s = min(1.5 * pause_s, AGAIN_MAX_S)
+
+    def _broke_off(self) -> None:
+        """The door is open meanwhile, so nothing else would end the waiting for a follower that fails each time."""
+        if self._wanted <= self._marked:
+            return
+        now_s, trouble = self.seat.around.boot_s(), self.condition.trouble if self.condition else ""
+        self._broken_s = self._broken_s or now_s
+        if now_s - self._broken_s >= CLOSED_S_MAX:
+            self._refused, self._problem = self._wanted, trouble or "what it writes cannot be followed"
+            self.seat.stir()
 
     async def _connect(self, ballot: PenBallot) -> None:
         seat = self.seat
@@ -256,6 +269,7 @@ class Following:
     def _heard(self, message: changes.Message) -> None:
         match message:
             case changes.Marked(number, problem) if number <= self._asked:
+                self._broken_s = None
                 if problem:
                     self._refused, self._problem = number, problem
                 else:

@@ -23,6 +23,7 @@ from colla.core.contract.effects import (
     FetchState,
     FollowPen,
     HoldPen,
+    Notice,
     PutAside,
     SeatEffect,
     SetDoor,
@@ -38,7 +39,7 @@ from colla.model.keeping import NOWHERE, Branch, Door, Position
 from colla.node.chores import Chores
 from colla.node.data import copying, wire
 from colla.node.data.following import Following, at_the_door
-from colla.node.data.seat import BROKEN_OFF, Seat, Surroundings
+from colla.node.data.seat import BROKEN_OFF, RUINED, Seat, Surroundings
 from colla.node.data.standby import LIVE, Standby
 from colla.node.data.store import Store, Version, compared
 from colla.node.durable_files import sync_folder
@@ -48,6 +49,8 @@ log = logging.getLogger(__name__)
 
 SPARE = "spare-"
 """So begins the name of what is on its way in or out, and goes at the next start."""
+SPARED = "damaged"
+"""The live folders of a seat that was ruined, and goes on from nothing."""
 ENDED_MAX = 1024
 """Replicas that are remembered after their end, for their answers that are still on the way."""
 OPENING_S = 10.0
@@ -178,7 +181,15 @@ class Data:
             case FollowPen(ballot=ballot):
                 if not overtaken():
                     seat.role, seat.ballot, seat.partners = "follows", ballot, (ballot.node,)
-            case HoldPen(ballot=ballot):
+            case HoldPen(ballot=ballot, ancestors=ancestors):
+                if ancestors and ancestors[-1] != seat.head.position:
+                    # It was ruined since the core looked: under the new ballot, nothing would outweigh all.
+                    raise CollaError(
+                        "data_damaged",
+                        "This computer's copy of the data is not what it was.",
+                        "Check its disk.",
+                    )
+                _spare_live(seat)
                 await seat.run(seat.store.discard)
                 await seat.run(partial(seat.store.seal, Position(ballot, seat.head.position.number)))
                 await seat.settle()
@@ -366,6 +377,23 @@ class Data:
         finally:
             await seat.run(staged.close)
             await _delete(folder)
+
+
+def _spare_live(seat: Seat) -> None:
+    """They may be the last sound copy, and the next laying would empty them. Raises `OSError`."""
+    live, spared = seat.folder / LIVE, seat.folder / SPARED
+    if (
+        seat.head.position == NOWHERE
+        and (seat.folder / RUINED).exists()
+        and live.exists()
+        and not spared.exists()
+    ):
+        live.rename(spared)
+        text = (
+            f"The copy of its data on this computer was damaged. What its program had last is in {spared}: "
+            "pack the folders in there with tar, for `colla data restore --from`."
+        )
+        seat.around.tell(Notice("data_damaged", text, seat.service))
 
 
 async def _serve(

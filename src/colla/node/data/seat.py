@@ -404,7 +404,7 @@ class Seat:
     def _wanted(self) -> set[int]:
         self.pins = +self.pins
         return {
-            *self.pins,
+            *(number for number in self.pins if number <= self.head.number),  # Others are of a former file.
             *(one.number for one in self._at_hand()),
             *(one.number for _, one in self.branches),
         }

@@ -16,13 +16,13 @@ from hardware import flip
 from patience import eventually
 from seats import SERVICE, Follower, Home, applied, file, really_followed, three_homes
 
-from colla.core.contract.effects import DropSeat, FenceSeat, FetchState, PutAside, SetDoor
+from colla.core.contract.effects import DropSeat, FenceSeat, FetchState, HoldPen, PutAside, SetDoor
 from colla.core.contract.events import SeatBroke, SeatFailed, WriteAnswered
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import FILE, Change, Cut, Entry, Gone, Pages
 from colla.model.errors import CollaError
 from colla.model.keeping import NOWHERE, Door, PenBallot, SeatContents
-from colla.node.data import copying, standby, wire
+from colla.node.data import copying, following, standby, wire
 from colla.node.data import seat as seats
 from colla.node.links import LinkError
 
@@ -241,6 +241,23 @@ async def test_a_ruined_file_is_put_aside_and_the_seat_filled_anew(group: Group)
     assert await b.tree() == program.tree
 
 
+async def test_a_seat_that_was_ruined_meanwhile_does_not_call_nothing_the_newest_state(group: Group) -> None:
+    _, b, _, _ = group
+    had = b.seat.head.position
+    await restart(b, damaged=b"SQLite format")
+    assert isinstance(await b.do(HoldPen, PenBallot(1, 1, b.node), (had,)), SeatFailed)
+    assert (await restart(b)).position == NOWHERE
+
+
+async def test_the_programs_files_are_spared_when_the_only_seat_is_ruined(group: Group) -> None:
+    a, _, _, _ = group
+    (live := await a.data.live_folder(SERVICE)).mkdir()
+    (live / "photo").write_bytes(PHOTO)
+    await restart(a, damaged=b"SQLite format")
+    await a.hold()
+    assert (a.seat.folder / "damaged/photo").read_bytes() == PHOTO and a.notices == ["data_damaged"]
+
+
 @pytest.mark.parametrize("full", ["what is given", "the disk"])
 async def test_a_full_seat_says_so_keeps_what_it_had_and_comes_back(group: Group, full: str) -> None:
     a, b, c, program = group
@@ -289,8 +306,10 @@ async def test_the_last_batch_is_kept_before_the_end_is_told_and_answers_what_wa
     await held
 
 
-@pytest.mark.parametrize("how", ["killed", "lost", "problem"])
-async def test_what_cannot_be_confirmed_fails(group: Group, how: str) -> None:
+@pytest.mark.parametrize("how", ["killed", "lost", "problem", "its disk fails"])
+async def test_what_cannot_be_confirmed_fails(
+    group: Group, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a, _, _, program = group
     held = asyncio.ensure_future(a.data.confirmed(SERVICE, program.replica))
     mark = await program.line.hear()
@@ -301,9 +320,13 @@ async def test_what_cannot_be_confirmed_fails(group: Group, how: str) -> None:
         door = a.seat.door
         for one in (Door(lost=True), door):
             a.data.perform(SetDoor(SERVICE, one))
+    elif how == "its disk fails":
+        await program.say(changes.Condition("cuts", trouble="no space"))
+        monkeypatch.setattr(following, "CLOSED_S_MAX", 0.05)
+        program.die()
     else:
         await program.say(changes.Marked(mark.number, "too much"))
-    with pytest.raises(CollaError):
+    with pytest.raises(CollaError, match="no space" if "disk" in how else None):
         await held
 
 
