@@ -142,7 +142,7 @@ async def test_a_liars_index_is_refused(pack, store, lie):
 async def test_an_export_is_read_by_tar_and_comes_back_as_it_was(tmp_path):
     target = tmp_path / "out.tar"
     forged = file(SECRETS, b'{"KEY": "by the program"}')
-    assert (await write_archive(target, flowing(AWKWARD + forged), {"KEY": "sesame"}))[0] == 4
+    assert (await write_archive(target, flowing(AWKWARD + forged), {"KEY": "sesame"}, ["/data"]))[0] == 4
     assert target.stat().st_mode & 0o777 == 0o600
     await asyncio.to_thread(
         subprocess.run, ["tar", "xf", target, "--no-same-owner", "-C", tmp_path], check=True
@@ -153,7 +153,7 @@ async def test_an_export_is_read_by_tar_and_comes_back_as_it_was(tmp_path):
     assert await whole(archive.tree()) == await whole(flowing(AWKWARD))
     archive.close()
     with pytest.raises(CollaError, match="exists already"):
-        await write_archive(target, flowing([]), {})
+        await write_archive(target, flowing([]), {}, ["/data"])
 
 
 @pytest.mark.parametrize(
@@ -168,8 +168,36 @@ async def test_an_export_is_read_by_tar_and_comes_back_as_it_was(tmp_path):
 )
 async def test_no_export_leads_out_of_its_folder_or_stays_half_written(tmp_path, lie):
     with pytest.raises(CollaError, match="cannot be used"):
-        await write_archive(tmp_path / "out.tar", flowing([*AWKWARD[:4], lie]), {})
+        await write_archive(tmp_path / "out.tar", flowing([*AWKWARD[:4], lie]), {}, ["/data"])
     assert not list(tmp_path.iterdir())
+
+
+async def test_who_unpacks_an_export_gets_nothing_beside_the_kept_folders_and_nothing_to_become_root_with(
+    tmp_path,
+):
+    planted = [
+        *file(b".bashrc", b"evil"),
+        Entry(b".colla", LINK, target=b"/"),
+        TOP,
+        Entry(b"data/sh", FILE, 0o6755),
+    ]
+    await write_archive(tmp_path / "out.tar", flowing(planted), {}, ["/data"])
+    with tarfile.open(tmp_path / "out.tar") as tar:
+        assert [name for name in tar.getnames() if not name.startswith(".colla/")] == ["data", "data/sh"]
+        assert (
+            tar.getmember("data/sh").mode == 0o755 and tar.extractfile(tar.getmembers()[0]).read() == b"evil"
+        )
+    Archive(tmp_path / "out.tar", ["/data"], owners=True).close()
+
+
+@pytest.mark.parametrize("said", [{"comment": "x" * (2 << 20)}, {"mtime": "1e99999"}], ids=["long", "late"])
+def test_a_small_tar_takes_neither_much_memory_nor_time(tmp_path, said):
+    info = tarfile.TarInfo("data/a")
+    info.pax_headers = said
+    with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
+        tar.addfile(info)
+    with pytest.raises(CollaError, match="beyond all bounds"):
+        Archive(tmp_path / "a.tgz", ["/data"], owners=False)
 
 
 async def test_a_tar_made_by_hand_will_do(tmp_path):

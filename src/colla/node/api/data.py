@@ -404,7 +404,7 @@ async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
     found = await _find(call, service, call.body.state)
     secrets, missing = await _secrets(call, service, found.cut)
     files, size_bytes = await write_archive(
-        target, call.node.historian.read(found.node, service.id, found.name), secrets
+        target, call.node.historian.read(found.node, service.id, found.name), secrets, _keeps(service).folders
     )
     return types.ExportedAnswer(str(target), files, size_bytes, tuple(secrets), missing)
 

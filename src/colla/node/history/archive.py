@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import lzma
 import os
 import tarfile
@@ -31,6 +32,9 @@ from colla.node.history.trees import PORTION_BYTES, Portion, Tree, portions
 SECRETS: Final = b"colla-secrets.json"
 """At the top of an archive: the service's secrets, in clear, by their names."""
 SECRETS_BYTES_MAX: Final = 1 << 20
+HEAD_BYTES_MAX, HEADS_BYTES_MAX = 256 << 10, 256 << 20
+"""Of the long names and attributes of one file, and of all: tarfile keeps them in memory."""
+MTIME_S_MAX: Final = 2**34
 TYPES: Final = {FILE: tarfile.REGTYPE, FOLDER: tarfile.DIRTYPE, LINK: tarfile.SYMTYPE}
 TEXT: Final = ("utf-8", "surrogateescape")
 BROKEN: Final = (
@@ -41,6 +45,7 @@ BROKEN: Final = (
     lzma.LZMAError,
     ValueError,
     KeyError,
+    RecursionError,
     ArithmeticError,
     OutOfRange,
     msgspec.DecodeError,
@@ -48,8 +53,10 @@ BROKEN: Final = (
 
 
 class _Writing:
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], places: Sequence[bytes]) -> None:
         self.files = 0
+        self._places = places
+        self._elsewhere = OWN + b"/elsewhere-%b/" % os.urandom(8).hex().encode()
         self._file = file
         self._start = self._end = 0
 
@@ -60,9 +67,18 @@ class _Writing:
                 self._file.write(change.data)
                 continue
             self._file.seek(self._end)
-            self._start = self._end + self._file.write(_head(change))
+            self._start = self._end + self._file.write(_head(self._harmless(change)))
             self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (OWN, SECRETS)
+
+    def _harmless(self, entry: Entry) -> Entry:
+        """Whoever ran the service chose names and modes, and its owner may unpack them in his home, or as root."""
+        path = entry.path
+        if path != SECRETS and not _belongs(path, entry.kind == FOLDER, self._places):
+            path = self._elsewhere + path
+        return dataclasses.replace(
+            entry, path=path, mode=entry.mode & (0o1777 if entry.kind == FILE else 0o7777)
+        )
 
     def finish(self) -> int:
         self._file.seek(self._end)
@@ -70,6 +86,18 @@ class _Writing:
         self._file.flush()
         os.fsync(self._file.fileno())
         return self._file.tell()
+
+
+def _places_of(folders: Sequence[str]) -> list[bytes]:
+    return [changes.place_of(folder).encode() for folder in folders]
+
+
+def _belongs(path: bytes, is_folder: bool, places: Sequence[bytes]) -> bool:
+    """Whether it lies in a kept folder, is one, or is a folder above one."""
+    return any(
+        path.startswith(place + b"/") or (is_folder and (place + b"/").startswith(path + b"/"))
+        for place in (OWN, *places)
+    )
 
 
 def _head(entry: Entry) -> bytes:
@@ -82,13 +110,15 @@ def _head(entry: Entry) -> bytes:
     return info.tobuf(tarfile.PAX_FORMAT, *TEXT)
 
 
-async def write_archive(target: Path, tree: Tree, secrets: Mapping[str, str]) -> tuple[int, int]:
+async def write_archive(
+    target: Path, tree: Tree, secrets: Mapping[str, str], folders: Sequence[str]
+) -> tuple[int, int]:
     """How many files it has, and its length in bytes. Raises `CollaError`: `target_exists`, `bad_data`, and as `disk_errors`."""
     _check_free(target)
     with disk_errors(target), tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as folder:
         unfinished = Path(folder) / "archive"
         with os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            writing = _Writing(file)
+            writing = _Writing(file, _places_of(folders))
             if secrets:
                 text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
                 writing.take(
@@ -115,6 +145,17 @@ def _check_free(target: Path) -> None:
         raise CollaError("folder_missing", f"There is no folder {target.parent}.", "Check its path.")
 
 
+class _Member(tarfile.TarInfo):
+    __slots__ = ()
+
+    def _proc_member(self, tar: tarfile.TarFile) -> object:
+        """Where tarfile lets subclasses in, before it reads what belongs to a head."""
+        extends = self.type in (b"x", b"X", b"g", tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
+        if self.size < 0 or (extends and self.size > HEAD_BYTES_MAX):
+            raise ValueError("what it says of a file is beyond all bounds")
+        return super()._proc_member(tar)  # type: ignore[misc]
+
+
 class Archive:
     """A tar, compressed or not, that has been listed. To be made on a thread, and closed. Raises `CollaError("bad_archive")`."""
 
@@ -122,13 +163,13 @@ class Archive:
         """`folders` are those that the service keeps. Without `owners` its program has only one user."""
         self.secrets: dict[str, str] = {}
         self._path, self._owners = path, owners
-        self._places = [changes.place_of(folder).encode() for folder in folders]
+        self._places = _places_of(folders)
         self._members: dict[bytes, tuple[Entry, tarfile.TarInfo | None]] = {}
         with self._understood(), contextlib.ExitStack() as stack:
             if not path.is_file():
                 raise ValueError("there is no such file")
             try:
-                self._tar = stack.enter_context(tarfile.open(path, encoding=TEXT[0]))
+                self._tar = stack.enter_context(tarfile.open(path, encoding=TEXT[0], tarinfo=_Member))
             except tarfile.ReadError:
                 raise ValueError("it is no tar") from None
             self._list()
@@ -158,9 +199,12 @@ class Archive:
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:
+        heads_bytes = 0
         for count, member in enumerate(self._tar):
+            said = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
+            heads_bytes += sum(len(text) + 16 for text in said)
             path = _path_of(member.name)
-            if max(count, len(self._members)) > changes.ENTRIES_MAX:
+            if max(count, len(self._members)) > changes.ENTRIES_MAX or heads_bytes > HEADS_BYTES_MAX:
                 raise ValueError("it has too many files")
             if path == SECRETS and (content := self._tar.extractfile(member)):
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
@@ -175,9 +219,7 @@ class Archive:
             raise ValueError("it has none of the folders that the service keeps")
 
     def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
-        inside = any((path + b"/").startswith(place + b"/") for place in (OWN, *self._places))
-        above = member.isdir() and any(place.startswith(path + b"/") for place in self._places)
-        if not changes.is_path(path) or not (inside or above):
+        if not changes.is_path(path) or not _belongs(path, member.isdir(), self._places):
             raise ValueError(f"{member.name!r} lies in no folder that the service keeps")
         if member.islnk():
             member = self._members[_path_of(member.linkname)][1] or member
@@ -191,7 +233,9 @@ class Archive:
         elif member.issym():
             entry = Entry(path, LINK, mode, uid, gid, target=member.linkname.encode(*TEXT))
         else:
-            mtime_ns = int(Decimal(member.pax_headers.get("mtime", member.mtime)).scaleb(9))
+            if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
+                raise ValueError(f"the time of {member.name!r} is beyond all bounds")
+            mtime_ns = int(mtime_s.scaleb(9))
             entry = Entry(path, FILE, mode, uid, gid, mtime_ns, member.size)
         changes.decode(changes.encode(entry)[changes.LENGTH.size :])  # Raises for what no tree can have.
         self._members[path] = (entry, member)

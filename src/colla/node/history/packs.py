@@ -28,7 +28,7 @@ from colla.model.ids import KEY, ObjectId, digest
 from colla.model.keeping import Count
 from colla.model.manifest import Chunk, FileManifest
 from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
-from colla.model.service import SealedSecret
+from colla.model.service import SECRETS_MAX, SealedSecret
 from colla.node.durable_files import disk_errors
 from colla.node.history.trees import Portion, Tree, portions, unsound
 from colla.node.object_store import ObjectStore
@@ -56,7 +56,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Where the content of this hash lies: in which of the index's packs, as the how-manieth, from which byte on."""
 
-    hash: bytes
+    hash: Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
     pack: Count
     place: Count
     offset: Count
@@ -75,7 +75,7 @@ class Index(msgspec.Struct, frozen=True):
 
     packs: Annotated[tuple[Pack, ...], Meta(max_length=NEEDS_MAX)] = ()
     entries: Annotated[tuple[Listed, ...], Meta(max_length=changes.ENTRIES_MAX)] = ()
-    secrets: tuple[SealedSecret, ...] = ()
+    secrets: Annotated[tuple[SealedSecret, ...], Meta(max_length=SECRETS_MAX)] = ()
 
 
 def encode_index(index: Index) -> bytes:
