@@ -11,9 +11,9 @@ import pytest
 
 from colla.environments.conformance.subject import replica_spec
 from colla.environments.household.files import Files, resolved
-from colla.environments.household.plan import programs_of
+from colla.environments.household.plan import ALONE, programs_of, volume_name
 from colla.environments.protocol import EnvironmentFault
-from colla.model.service import Mount, Program
+from colla.model.service import Keeps, Mount, Program
 
 pytestmark = pytest.mark.skipif(not oci.BUSYBOX.exists(), reason="busybox-static is not installed")
 
@@ -56,3 +56,12 @@ def test_no_link_leads_out(artifact: Path, tmp_path: Path) -> None:
     with pytest.raises(OSError, match="is a link"):
         files.mounts(Program("web", mounts=(Mount("volume", "/x", "data/part/etc"),)), {})
     assert resolved(tmp_path, "/volumes/data/part/../../etc") == tmp_path / "etc"
+
+
+def test_no_kept_folder_is_a_part_of_a_volume_in_disguise(artifact: Path, tmp_path: Path) -> None:
+    """It would be mounted again at each restart of its container, while another can make a link of it."""
+    inner = "/volumes/data/part"
+    web = Program("web", mounts=(Mount("volume", "/x", volume_name(ALONE, inner)),))
+    spec = replica_spec(artifact, programs=(Program("db"), web), keeps=Keeps(folders=(inner,)))
+    (mount,) = Files(spec, tmp_path, tmp_path, os.getuid()).mounts(web, {})
+    assert Path(mount["source"]).parent == tmp_path / "volumes"

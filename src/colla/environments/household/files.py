@@ -43,7 +43,10 @@ class Files:
     def __init__(self, spec: ReplicaSpec, scratch: Path, memory: Path, first_id: int) -> None:
         self._spec, self._scratch, self._memory, self._first_id = spec, scratch, memory, first_id
         self._artifact = check_artifact(spec.artifact)
-        self._kept = {volume_name(ALONE, shown): shown for shown in kept_folders(spec)}
+        kept = kept_folders(spec)
+        # One inside another would be a part of a volume that does not look like one (`plan.has_part_of_volume`).
+        outer = tuple(f"{one}/" for one in (VOLUMES, *kept)) if spec.specification.programs else ()
+        self._kept = {volume_name(ALONE, shown): shown for shown in kept if not shown.startswith(outer)}
         self._made: set[Path] = set()
         self._content: dict[object, Path] = {}
         self._copied_bytes = 0
