@@ -50,7 +50,11 @@ def main() -> int:
     left = [
         one for one in accepted if (one.name in asked.apps if asked.apps else verdicts.get(one.name) != [])
     ]
-    with tempfile.TemporaryDirectory(prefix="cf-") as folder, own_podman(Path(folder)):
+    # Podman comes back to its folder five minutes after each health check.
+    with (
+        tempfile.TemporaryDirectory(prefix="cf-", ignore_cleanup_errors=True) as folder,
+        own_podman(Path(folder)),
+    ):
         asyncio.run(try_all(left, verdicts, Path(folder)))
     faithful = sum(verdicts.get(one.name) == [] for one in accepted)
     print(f"Of {len(apps)} apps {len(accepted)} are accepted, {faithful} found faithful.")

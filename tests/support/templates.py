@@ -300,6 +300,7 @@ def compared(
         yield "sysctls", line.split("=")[1], process["linux"]["sysctl"].get(line.split("=")[0])
     for kind, bound in service.get("ulimits", {}).items():
         most = resource.getrlimit(getattr(resource, f"RLIMIT_{kind.upper()}"))[1] % 2**64
+        most = min(most, int(Path("/proc/sys/kernel/pid_max").read_text())) if kind == "nproc" else most
         wanted = min((bound["hard"] if isinstance(bound, dict) else bound) % 2**64, most)
         yield (
             "ulimits",

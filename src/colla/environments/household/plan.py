@@ -273,6 +273,8 @@ def _ulimits(program: Program) -> list[tuple[str, int, int]]:
     found = []
     for name, wanted in (ULIMITS | program.ulimits).items():
         own = resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))[1]
+        if name == "nproc":  # Podman lowers its own to this.
+            own = min(own % 2**64, int(Path("/proc/sys/kernel/pid_max").read_text()))
         soft, hard = (min(value % 2**64, own % 2**64) for value in wanted)
         found.append((name, min(soft, hard), hard))
     return found
