@@ -29,6 +29,7 @@ from namespaces import Network
 from patience import eventually
 
 from colla.client import types
+from colla.model.service import Limits
 
 QUIET_S = 30.0
 TARGET_KBIT = 8.0
@@ -56,7 +57,7 @@ async def deploy_sites(computers: list[Computer], folder: Path, services: int) -
         site.mkdir()
         (site / "index.html").write_text(f"site {number}")
         # Small ones: what a replica may take is reserved, and a computer gives a gigabyte here.
-        await deploy(computers[0], site, site.name, len(computers), memory_bytes=16 << 20, cpus=0.05)
+        await deploy(computers[0], site, site.name, len(computers), limits=Limits(memory_bytes=16 << 20))
     for number in range(services):
 
         async def everywhere(name: str = f"site{number}") -> bool:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from computers import Computer, make_group, page
+from computers import Computer, located, make_group, page
 from patience import eventually
 from typer.testing import CliRunner, Result
 
@@ -180,6 +180,24 @@ def test_gunicorn_listens_before_it_fails(attic: Computer, cache: pytest.Cache, 
     folder = shutil.copytree(quickstart("flask", cache), tmp_path / "late", symlinks=True)
     result = deploy(attic, folder, {"hello.py": "import requests\n" + FLASK})
     assert result.exit_code == 1 and "does not start: the Python module requests is missing" in result.stderr
+
+
+@pytest.mark.slow
+def test_the_successor_has_its_packages_ahead(cache: pytest.Cache, tmp_path: Path) -> None:
+    folder = quickstart("flask", cache)
+    group = asyncio.run(make_group(tmp_path, "hashing", 2, ("process",)))
+    try:
+        assert colla(group[0], "deploy", folder).exit_code == 0
+        (place,) = asyncio.run(located(group[0], folder.name))
+        dying, next_one = sorted(group, key=lambda one: one.name != place)
+        asyncio.run(eventually(lambda: list(next_one.folder.glob("*/process/python/*/complete"))))
+        assert list(asyncio.run(located(next_one, folder.name))) == [place]
+        died_s = dying.unplug()
+        assert "Hello" in asyncio.run(eventually(lambda: page(next_one, folder.name)))
+        print(f"answers {time.monotonic() - died_s:.1f} s after the death")
+    finally:
+        for computer in group:
+            computer.unplug()
 
 
 def test_php_hands_out_no_secrets(attic: Computer, tmp_path: Path) -> None:

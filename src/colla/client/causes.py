@@ -266,7 +266,7 @@ ENDINGS: Final = (
 """What is left to say where nothing that it wrote is of a known kind."""
 ERROR: Final = re.compile(r"(Error|Exception)\b.*:|\b(?i:fatal|panic|error)\b")
 NOISE: Final = re.compile(
-    r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|HaltServer|Worker (failed to boot|\(pid)|Shutting down"
+    r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to boot|\(pid)|Shutting down"
 )
 COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 

@@ -332,7 +332,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     object: str
     """The folder with its files, as `PutAnswer` names it."""
     object_bytes: int
-    replicas: int = 3
+    replicas: int | None = None
+    """Left out: three of a web site, one of anything else."""
     activate: bool = True
     runs_on: tuple[str, ...] = ()
     """As in `RunsOnRequest`. Left out: as the specification names them, or as it is; a new service is any member's to run."""

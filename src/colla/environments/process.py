@@ -675,6 +675,7 @@ class ProcessDriver:
             if not self._packages.made(bundle):
                 yield PrepareProgress(doing=f"installing {len(bundle.wheels)} Python packages")
             await self._packages.make(bundle)
+            await asyncio.to_thread(self._packages.tidy)  # No replica may follow.
         yield last
 
     async def close(self) -> None:

@@ -303,6 +303,7 @@ class Node:
                 name="runner",
             )
             spawn(self.replicas.let_rest(self._on_call))
+            spawn(self.replicas.prepare_ahead(lambda: self.core.executor.expected(now())))
             spawn(self.programs.await_sandbox())
             spawn(self._meet_contacts())
             spawn(self._discover())

@@ -54,6 +54,8 @@ REATTACH_MAX_S = 30.0
 """Pauses between attempts to bring an environment program back."""
 REST_AFTER_S = 30.0
 """A program of our own that ran nothing at two looks so far apart gives its memory back."""
+AHEAD_S, AHEAD_BYTES_MIN, AHEAD_KINDS = 3.0, 256 << 10, ("process",)
+"""How often it is seen what to prepare ahead; what is smaller, or of another kind, is prepared when it starts."""
 ANSWER_WAIT_S = 0.7
 """How long a node that stops waits for an answer of an environment."""
 DAMAGED_GRACE_S = 5.0
@@ -149,6 +151,8 @@ class Replicas:
         self._keepers: dict[str, asyncio.Task[None]] = {}
         self._known: dict[ReplicaId, Known] = {}
         self._endings: dict[ServiceId, tuple[Ending, ...]] = {}
+        self._ahead = ""
+        """The object that is being prepared for no replica; the next survey removes its artifact."""
         self._silent: dict[str, None] = {}
         """The kinds that have not told yet what they run since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
@@ -436,6 +440,27 @@ class Replicas:
                 except CollaError as error:
                     log.warning("the environment %s could not be laid to rest or woken: %s", kind, error)
 
+    async def prepare_ahead(self, expected: Callable[[], list[SignedSpecification]]) -> None:
+        """For ever: install the packages of what this computer may have to take over. People would else wait for that after a death."""
+        looks: dict[ObjectId, int] = {}
+        while True:
+            await asyncio.sleep(AHEAD_S)
+            large = (one for one in expected() if one.object_bytes >= AHEAD_BYTES_MIN)
+            wanted = {one.object: one for one in large if one.environment in AHEAD_KINDS}
+            looks = {object_id: looks.get(object_id, 0) + 1 for object_id in wanted}
+            # Once, and not at first sight: a version that is replaced at once is not worth it.
+            for one in [wanted[object_id] for object_id, count in looks.items() if count == 2]:
+                if (client := self._clients.get(one.environment)) is None or one not in expected():
+                    continue
+                try:
+                    self._ahead = one.object.hex()
+                    await self._wake(client)
+                    await client.prepare(await self._artifact(one), Progress(one.name).told)
+                except (CollaError, OSError) as error:
+                    log.warning("%s could not be prepared ahead: %s", one.name, error)
+                finally:
+                    self._ahead = ""
+
     async def _wake(self, client: EnvironmentClient) -> None:
         """Raises `CollaError` if it holds programs otherwise now than when the owner's rules were applied."""
         before = client.info
@@ -581,7 +606,8 @@ class Replicas:
         # What is being materialised begins with a dot.
         for path in [path for path in sorted(folder.iterdir()) if not path.name.startswith(".")]:
             async with self._artifact_locks.setdefault(path, asyncio.Lock()):
-                if not any((known.kind, known.object) == (kind, path.name) for known in self._known.values()):
+                used = any((known.kind, known.object) == (kind, path.name) for known in self._known.values())
+                if not used and path.name != self._ahead:
                     await self._store.remove_materialised(path)
         self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
 

@@ -74,7 +74,7 @@ from colla.core.services.secrets import SecretsHere
 from colla.model.contribution import GIVES_NOTHING
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
-from colla.model.service import SealedSecret, Service, lacking_text
+from colla.model.service import SealedSecret, Service, SignedSpecification, lacking_text
 
 OBEYED_PREFIX = "obeyed-ballot/"
 WAITING_MAX = 256
@@ -643,6 +643,19 @@ class Executor:
         """The cores that a replica of this member may use here at most."""
         gives = self._owner().contribution
         return (gives.share if gives.share and self._setting.sharer(member) is not None else gives).cpus
+
+    def expected(self, now: Instant) -> list[SignedSpecification]:
+        """The services that run only once, elsewhere, whose object is here, and which this node would take."""
+        running = self._running
+        return [
+            one.specification
+            for one in self._setting.catalogue.services()
+            if one.active
+            and one.replicas == 1
+            and running.table.of(one.id) is None
+            and running.holds(one.specification.object)
+            and running.refuses(one.id, one.specification, now) is None
+        ]
 
     def room_for(self, service: ServiceId) -> Capacity:
         """What a new version of the service would find here: what stops, and its own replica, make room."""

@@ -338,7 +338,8 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
     body = call.body
-    if not 1 <= body.replicas <= REPLICAS_MAX:
+    usual = 3 if body.specification.environment == NOTHING_EXECUTED else 1
+    if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
         raise CollaError("bad_replicas", f"A service has 1 to {REPLICAS_MAX} copies.")
     core = call.core
     specification = _specification(body)
@@ -351,7 +352,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     if existing is not None and existing.owner != core.membership.owner_of(core.identity.node):
         existing = None
     specification = msgspec.structs.replace(specification, keeps=_keeps(call, specification, existing))
-    replicas = 1 if specification.keeps else body.replicas
+    replicas = 1 if specification.keeps else body.replicas or usual
     if existing is None:
         written = await call.ask(CreateService(specification, replicas, body.activate))
         return _written(call, written, created=True)
