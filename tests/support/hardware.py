@@ -6,10 +6,16 @@ import contextlib
 import errno
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 from computers import Computer
+
+from colla.core.contract.effects import Persist, StoreCell
+from colla.core.presence.last_seen import HOURS_CELL
+from colla.node.record_store import RecordStore
 
 MOUNT = 'mount -t tmpfs -o size=4g none "$0" && cp -a . "$0" && echo mounted && read _'
 SLOW_COMMITS = """
@@ -66,6 +72,16 @@ def slow_disk(computer: Computer) -> Path:
 def wrong_clock(computer: Computer, seconds: float) -> None:
     """From its next start on, its node reads a clock that is ahead by so much."""
     _begin_with(computer, WRONG_CLOCK.format(seconds=seconds))
+
+
+async def mostly_off(computer: Computer) -> Computer:
+    """It has noted, as laptops do, that it was off for half of yesterday."""
+    store = RecordStore.open(computer.folder / "group.db", print)
+    store.load()
+    hours = msgspec.msgpack.encode((time.time(), 86400.0, [(80000.0, 43200.0)]))
+    await store.persist(Persist(1, (StoreCell(HOURS_CELL, hours),)))
+    await store.close()
+    return computer
 
 
 def flip(path: Path, place: int) -> None:

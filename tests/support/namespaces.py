@@ -34,6 +34,22 @@ import sys, urllib.request
 request = urllib.request.Request(sys.argv[1], headers={"Host": sys.argv[2]})
 sys.stdout.write(urllib.request.urlopen(request).read().decode())
 """
+# Not every kernel has netem: two taps, and each frame waits between them.
+FAR = """
+import collections, fcntl, os, select, struct, sys, time
+ends, waiting = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)], collections.deque(maxlen=10_000)
+for number, end in enumerate(ends):
+    fcntl.ioctl(end, 0x400454CA, struct.pack("16sH22x", b"far%d" % number, 0x1002))  # TUNSETIFF: a bare tap
+print(flush=True)
+while True:
+    for end in select.select(ends, [], [], max(0, waiting[0][0] - time.monotonic()) if waiting else None)[0]:
+        waiting.append((time.monotonic() + float(sys.argv[1]), sum(ends) - end, os.read(end, 65536)))
+    while waiting and waiting[0][0] <= time.monotonic():
+        try:
+            os.write(*waiting.popleft()[1:])
+        except OSError:
+            pass  # That end is not up yet.
+"""
 
 
 @cache
@@ -99,6 +115,16 @@ class Network:
         """Cut these computers and homes off from the others; among themselves they stay connected."""
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
+
+    def join_slowly(self, round_trip_s: float) -> None:
+        """From now on whoever is `cut` is only far away."""
+        command = [*self._enter(self._outer), sys.executable, "-IS", "-c", FAR, str(round_trip_s / 2)]
+        line = subprocess.Popen(command, stdout=subprocess.PIPE)
+        self._holders.append(line)
+        if not (line.stdout and line.stdout.readline()):
+            raise RuntimeError("a slow line needs /dev/net/tun")
+        for end in "01":
+            self._ip("link", "set", f"far{end}", "master", f"bridge{end}", "up")
 
     def heal(self) -> None:
         """Plug every cable into the first bridge again."""

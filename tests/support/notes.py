@@ -5,22 +5,26 @@ from __future__ import annotations
 import asyncio
 import itertools
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
+import power
+import psutil
 from computers import Computer, deploy, everything, sees
 from namespaces import Network
 from patience import eventually
 
 from colla.cli.demo import wiki
 from colla.client import types
+from colla.environments.runtime import remove_tree
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.service import Keeps
@@ -67,7 +71,8 @@ class Town:
     async def add(self, gives: Contribution = GIVES) -> Computer:
         """One more computer of the founder, not yet started."""
         name = f"home{len(self.computers) + 1}"
-        computer = Computer(self.base, name, self.network.add(name))
+        mains = [] if power.LACKING else power.on_mains(self.base)
+        computer = Computer(self.base, name, self.network.add(name) + mains)
         self.stack.callback(computer.unplug)
         if self.computers:
             invited = await self.living[0].ask(
@@ -107,6 +112,31 @@ class Town:
         await deploy(
             self.living[0], folder, name, 1, environment="process", command=command, keeps=keeps, **more
         )
+
+    async def data(
+        self, at: Computer, true: Callable[[types.DataReport], object], name: str = "wiki"
+    ) -> types.DataReport:
+        """What `colla data` says there, once that is true of it."""
+
+        async def found() -> types.DataReport:
+            report = await at.ask(lambda client: client.data(name))
+            if not true(report):
+                raise CollaError("not_yet", repr(report))
+            return report
+
+        return await eventually(found, f"the data of {name} are as expected")
+
+    async def writer(self, voters: int, name: str = "wiki") -> Computer:
+        """Who holds the pen, once exactly so many vote, and all of them are here with the data."""
+
+        def settled(report: types.DataReport) -> bool:
+            good = [seat.here and seat.has_data for seat in report.seats if seat.role == "voter"]
+            return bool(report.holder) and not report.trouble and good == [True] * voters
+
+        return self.named((await self.data(self.living[0], settled, name)).holder)
+
+    def named(self, name: str) -> Computer:
+        return next(one for one in self.computers if one.name == name)
 
     async def ask(self, at: Computer, method: str, path: str, name: str = "wiki", **more: Any) -> Answer:
         """One request through that computer's gateway."""
@@ -174,6 +204,56 @@ class Town:
         """Wait until so many more notes are confirmed."""
         enough = len(self.confirmed) + count
         await eventually(lambda: len(self.confirmed) >= enough, f"{count} more notes are confirmed")
+
+
+def tell_all(processes: Sequence[psutil.Process], number: signal.Signals) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
+
+
+async def power_fails(*computers: Computer, burnt: Computer | None = None) -> tuple[float, int]:
+    """All of them stand still at once, in the midst of whatever they do, and their seats lose what was not synced. Of the `burnt` one
+    nothing that services kept is left. Returns when that was, and how many writes to disks were undone.
+    """
+
+    def strike() -> tuple[float, int]:
+        processes = [process for computer in computers for process in computer.marked()]
+        at_s = time.monotonic()
+        tell_all(processes, signal.SIGSTOP)
+        tell_all(processes, signal.SIGKILL)
+        for computer in computers:
+            computer.unplug()
+            if computer is burnt:
+                remove_tree(computer.folder / "seats")
+        return at_s, sum(power.lose_unsynced(computer.folder / "seats") for computer in computers)
+
+    return await asyncio.to_thread(strike)
+
+
+class Death(NamedTuple):
+    """`silent_s`: until a note was confirmed again; `lost_s`: how long before the death each lost one had been."""
+
+    silent_s: float
+    lost_s: list[float]
+    undone: int
+
+
+async def writer_dies(town: Town, notes: int, *, with_seats: bool) -> Death:
+    """Of three computers the writer's burns while people write at all of them, perhaps in a power failure of the others; it comes back
+    empty when it has a successor.
+    """
+    writer = await town.writer(3)
+    others = town.beside(writer)
+    async with town.writing(town.living):
+        await town.more(notes)
+        at_s, undone = await power_fails(writer, *(others if with_seats else ()), burnt=writer)
+    if with_seats:
+        await asyncio.gather(*(one.up() for one in others))
+    silent_s = town.confirmed[await town.written(others[0])] - at_s
+    lost_s = [at_s - town.confirmed.pop(note) for note in await town.lost(others[1])]
+    await writer.up()
+    return Death(silent_s, lost_s, undone)
 
 
 @asynccontextmanager
