@@ -16,6 +16,7 @@ from pathlib import Path
 from colla.cli.demo.measured import Act, Dark
 from colla.cli.demo.stage import APP, LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, SITE, Stage
 from colla.cli.demo.watching import MASTER_SEEN, TOOK_OVER, find, running
+from colla.cli.demo.writing import WIKI, write_through_deaths
 from colla.client.types import StatusReport, WhyReport
 from colla.model.errors import CollaError
 
@@ -75,6 +76,18 @@ def needed(stage: Stage, name: str, view: StatusReport) -> int:
 def masters(name: str, view: StatusReport) -> int:
     """How many services that computer masters."""
     return sum(each.master == name for each in view.services if each.active)
+
+
+async def people_write(stage: Stage) -> None:
+    """Nobody loses a sentence."""
+    act = await begin(stage, "people write while the wiki's computers die")
+    stage.sentences = await write_through_deaths(stage)
+    stage.screen.line(str(stage.sentences), "bold red" if stage.sentences.lost else "bold green")
+    await stage.restart(*(each.name for each in stage.computers.values() if not each.on))
+    # The acts that follow kill more computers at once than may fail under what keeps data.
+    await stage.laptop.colla("deactivate", WIKI)
+    await stage.full_number(time.time())
+    act.ended_s = time.time()
 
 
 async def a_replicas_computer(stage: Stage) -> None:
@@ -246,6 +259,7 @@ async def everything_dies(stage: Stage) -> None:
 
 
 ACTS = (
+    people_write,
     a_replicas_computer,
     a_masters_computer,
     both_at_once,

@@ -160,6 +160,18 @@ def missed(acts: Sequence[Act]) -> list[str]:
     ]
 
 
+class Sentences(msgspec.Struct, frozen=True):
+    """What the wiki confirmed while so many of its computers died, and how much of that it lacked in the end."""
+
+    confirmed: int = 0
+    lost: int = 0
+    deaths: int = 0
+
+    def __str__(self) -> str:
+        there = self.confirmed - self.lost
+        return f"The wiki's computer died {self.deaths} times: {self.confirmed} sentences confirmed, {there} there, {self.lost} lost."
+
+
 class Result(msgspec.Struct, frozen=True):
     """What `colla demo --json` answers."""
 
@@ -169,6 +181,7 @@ class Result(msgspec.Struct, frozen=True):
     dark_s: float
     missed: tuple[str, ...]
     took_s: float
+    sentences: Sentences = Sentences()
 
 
 def dark_seconds(dark: Sequence[Dark]) -> float:

@@ -72,6 +72,8 @@ async def _perform(stage: Stage) -> None:
 
 def _judge(result: Result) -> None:
     """Raise `CollaError` unless everything held. A lost service would have ended its act already."""
+    if result.sentences.lost:
+        raise CollaError("sentences_lost", str(result.sentences))
     if not result.whole.sent:
         raise CollaError("no_requests", "The client of the demo asked nothing, so that nothing was shown.")
     if result.whole.failed:
@@ -96,7 +98,9 @@ def _result(stage: Stage, took_s: float) -> Result:
     tallies = tally_acts(stage.acts, stage.log, stage.dark)
     whole = tally(stage.log.asked, 0.0, float("inf"), stage.dark)
     dark_s = dark_seconds(stage.dark)
-    return Result(tuple(stage.acts), tuple(tallies), whole, dark_s, tuple(missed(stage.acts)), took_s)
+    return Result(
+        tuple(stage.acts), tuple(tallies), whole, dark_s, tuple(missed(stage.acts)), took_s, stage.sentences
+    )
 
 
 def _present(out: Output, result: Result) -> None:
@@ -104,6 +108,7 @@ def _present(out: Output, result: Result) -> None:
         out.answer(result)
         return
     show(out, result.acts, result.tallies, result.whole, result.dark_s)
+    out.say(str(result.sentences))
     for text in result.missed:
         out.say(f"target missed: {text}", "yellow")
     out.say(f"{SITE} and {APP} live. The demo took {result.took_s:.0f} s.")

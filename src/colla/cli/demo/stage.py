@@ -21,7 +21,7 @@ import msgspec
 
 from colla.cli.demo.asker import REQUEST_TIMEOUT_S, Plan, Target, body_digest
 from colla.cli.demo.computers import Computer
-from colla.cli.demo.measured import Act, Dark, RequestLog
+from colla.cli.demo.measured import Act, Dark, RequestLog, Sentences
 from colla.cli.demo.watching import (
     TOLD_ABSENT,
     UNPLUGGED,
@@ -194,6 +194,7 @@ class Stage:
         self.log = RequestLog(root / "requests.jsonl")
         self.acts: list[Act] = []
         self.dark: list[Dark] = []
+        self.sentences = Sentences()
         self.gateway = ""
         self._running: list[asyncio.Task[None]] = []
         self._asker: asyncio.subprocess.Process | None = None
