@@ -152,7 +152,9 @@ async def test_fossils_wiki(folder: Path) -> None:
     script = """export USER=anna FOSSIL_HOME=..; cp "$(command -v fossil)" .
         fossil init club.fossil"""
     await run(folder, "sh", "-ec", script)
-    async with deployed(folder, "--command", "./fossil server --nojail --localauth club.fossil", "--keep", ".") as town:
+    async with deployed(
+        folder, "--command", "./fossil server --nojail --localauth club.fossil", "--keep", "."
+    ) as town:
 
         def save(at: Computer, note: str) -> Awaitable[Answer]:
             page = {"page": note, "content": note, "mimetype": "text/plain", "isnew": "1"}
