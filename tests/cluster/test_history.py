@@ -14,6 +14,7 @@ import sys
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
+from random import Random
 
 import aiohttp
 import pytest
@@ -189,10 +190,29 @@ async def test_an_update_that_spoils_the_data_and_dies_is_rolled_back(scene: Sce
     (scene.folder / "app.py").write_text(
         "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('spoilt' * 9999); 1 / 0"
     )
-    await scene.deploy("--no-wait")
+    assert "colla rollback wiki --data" in await scene.colla(f"deploy {scene.folder}", code=1)
     await scene.until(lambda now: now.size_bytes > 50_000)
     await scene.colla("rollback wiki --data --yes")
     assert await scene.read() == ["one", "two"]
+
+
+@pytest.mark.slow
+async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene) -> None:
+    film = Random(1).randbytes(20 << 20)
+    (scene.base / "film").write_bytes(film)
+    with tarfile.open(scene.base / "in.tar", "w") as tar:
+        tar.add(scene.base / "film", "data/film")
+    await scene.deploy("--keep /data --inactive")
+    await scene.colla(f"data restore wiki --from {scene.base}/in.tar --yes")
+    await scene.deploy("--env NEW=1")
+    await scene.write("one")
+    await scene.deploy("--env NEW=2")
+    report = await scene.until(lambda now: sum(one.occasion == "update" for one in now.history) == 2)
+    assert len(film) < report.history_bytes < 1.01 * len(film)
+    for name, state in (("now", "wiki"), ("cut", "wiki@0s")):
+        await scene.colla(f"data export {state} {scene.base}/{name}.tar")
+        with tarfile.open(scene.base / f"{name}.tar") as tar:
+            assert tar.extractfile("data/film").read() == film
 
 
 @pytest.mark.slow

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.core.contract.bounds import Config, CopiesConfig
 from colla.core.node import Contribute
 from colla.core.objects.names import Named
 from colla.core.objects.requests import NameObject, ObjectNamed, ObjectPlaced, PlaceObject, RemoveName
+from colla.core.services.requests import ModifyService
 from colla.model.ids import NodeId, ObjectId, digest
 from colla.sim.computer import Computer
 from colla.sim.group import SimGroup
@@ -145,6 +147,32 @@ def test_nothing_that_is_referenced_is_collected_and_what_is_not_goes(new_scenar
     group.until(lambda: holders(group, old) == [], 200.0, "the last name is gone")
     assert len(holders(group)) == 3, "and copies too many go as well"
     scenario.settle(30.0)
+
+
+def test_what_a_name_needs_is_copied_and_kept_as_long_as_the_name(new_scenario):
+    group = new_scenario(3, replicas=0, config=Config(copies=SOON)).group
+    pack = ObjectId(digest(b"a pack"))
+    for one in (pack, FILM):
+        group[0].put_object(one, FILM_BYTES)
+    group.answer(
+        group[0], NameObject(Named("cut", FILM, FILM_BYTES, 1, 1, False, needs=((pack, FILM_BYTES),)))
+    )
+    group.run(200.0)
+    assert len(holders(group, pack)) == 3
+    group.answer(group[0], RemoveName("cut"))
+    group.until(lambda: holders(group, pack) == [], 200.0, "nothing needs it")
+
+
+def test_the_files_of_the_version_before_stay_for_a_rollback(new_scenario):
+    group = new_scenario(3, replicas=0, config=Config(copies=SOON)).group
+    service = group.deploy("site", 1)
+    first = group[0].core.catalogue.service(service).specification
+    versions = [ObjectId(digest(bytes([number]))) for number in range(3)]
+    for one in versions:
+        group[0].put_object(one, first.object_bytes)
+        group.answer(group[0], ModifyService(service, replace(first, object=one)))
+    group.run(200.0)
+    assert [len(holders(group, one)) for one in versions] == [0, 3, 3]
 
 
 def test_a_slow_put_is_not_collected_by_those_who_are_done(new_scenario):

@@ -430,7 +430,11 @@ async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -
             f"A copy that is lost now is not replaced; `colla rollback {before.name}` goes back for good."
         )
         return CollaError(error.code, "\n".join([first, *more]), error.hint)
-    request = DeployRequest(before.specification, before.object, before.object_bytes, before.replicas_wanted)
+    request = DeployRequest(
+        before.specification, before.object, before.object_bytes, before.replicas_wanted, after_failure=True
+    )
+    if before.specification.keeps:
+        more.append(f"If it has spoiled the data before it failed: colla rollback {before.name} --data")
     try:
         await client.deploy(request)
     except CollaError as refusal:

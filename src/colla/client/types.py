@@ -340,6 +340,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     keeps_unsaid: tuple[str, ...] = ()
     """Which of `writes`, `seats` and `bytes_max` of the specification's `keeps` stay as they are; of a new service, `writes` is then
     chosen by how many computers can vote. A service that keeps folders goes on keeping them, named again or not."""
+    after_failure: bool = False
+    """The version that it replaces did not start: a rollback goes on leading to the one before that, and to its data."""
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ const words = texts.data
 const SEATS_MAX = 7
 const CUTS_SHOWN = 5
 
-const when = at_s => new Date(at_s * 1000).toLocaleString([], { weekday: 'short', day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23' })
+const when = (at_s, second) => new Date(at_s * 1000).toLocaleString([], { weekday: 'short', day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', second, hourCycle: 'h23' })
 
 /** How the data of these services stand, or why nobody says, by name. Asked beside each look at the group, which must not wait for a dead seat. */
 export function useData(services, status) {
@@ -60,7 +60,7 @@ function Seats({ service, data, look }) {
       const [mood, text] = standing(data, seat)
       return html`<li key=${seat.computer} class=${mood}><b>${seat.computer}</b><span>${text}</span></li>`
     })}</ul>
-    <p class="soft">${sizeText(data.size_bytes)}. ${words.writes[data.writes]}</p>
+    <p class="soft">${words.size(sizeText(data.size_bytes))} ${words.writes[data.writes]}</p>
     <p class="stepper">
       ${service.changeable && html`<button type="button" aria-label=${texts.service.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => act('scale', { replicas: wanted - 1 })}>−</button>`}
       <span>${words.wanted(wanted)}</span>
@@ -75,8 +75,10 @@ function Past({ service, data, look }) {
   const [act, busy, error, done] = useAction(work => work(), look)
   const restore = (state, text) => act(async () => ({ text, ...await ask('POST', `${path}/restore`, { state }) }))
   const open = state => act(async () => ({ text: words.opened, beside: (await ask('POST', `${path}/open`, { state })).name }))
+  // Those that go by themselves have nothing of which anybody was told that it is saved.
+  const branches = data.branches.filter(branch => branch.answers || !branch.until_s)
   const line = (one, about, more) => html`<li key=${one.name}>
-    <div><b>${when(one.at_s)}</b><small>${about} · ${sizeText(one.size_bytes)}</small></div>
+    <div><b>${when(one.at_s, '2-digit')}</b><small>${about} · ${sizeText(one.size_bytes)}</small></div>
     ${service.changeable && html`<div class="buttons">
       <button type="button" aria-disabled=${busy} onClick=${() => open(one.name)}>${words.open}</button>
       <${Sure} label=${words.back} question=${words.backSure(when(one.at_s))} busy=${busy} run=${() => restore(one.name, words.wentBack(when(one.at_s)))} />
@@ -95,8 +97,8 @@ function Past({ service, data, look }) {
     <ul class="lines past" aria-label=${words.history}>${data.history.slice(0, all ? undefined : CUTS_SHOWN).map(cut => line(cut, words.occasions[cut.occasion]))}</ul>
     ${!all && data.history.length > CUTS_SHOWN && html`<p><button type="button" onClick=${() => showAll(true)}>${words.older}</button></p>`}
     <p class="soft">${words.kept}</p>
-    ${data.branches.length > 0 && html`<h2>${words.branches}</h2>
-      <ul class="lines past" aria-label=${words.branches}>${data.branches.map(branch => line(branch, words.branch(branch, branch.until_s && when(branch.until_s)),
+    ${branches.length > 0 && html`<h2>${words.branches}</h2>
+      <ul class="lines past" aria-label=${words.branches}>${branches.map(branch => line(branch, words.branch(branch, branch.until_s && when(branch.until_s)),
         html`<${Sure} label=${words.drop} question=${words.dropSure} busy=${busy} run=${() => act(() => ask('DELETE', `${path}/${name(branch.name)}`))} />`))}</ul>`}
   <//>`
 }

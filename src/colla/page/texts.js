@@ -69,7 +69,7 @@ export const texts = {
         seats: 'Too few of those that keep its data would be left: it waits for one to come back, or for its owner’s word.',
       }[lacks]
       const kept = { safe: 'Nothing that was saved is lost.', moment: 'What was saved in the last moment may be lost.', behind: 'The other copies are behind: what they lack is lost.' }[data]
-      if (kept && !why) return `${staying.length ? `goes on answering from ${list(staying)}` : `is away for some seconds, then goes on ${where}`}. ${kept}`
+      if (kept && !why) return `${staying.length ? `goes on answering from ${list(staying)}` : `is away for some seconds, then starts ${where}`}. ${kept}`
       if (staying.length) return `goes on answering from ${list(staying)}. ${why || (takers.length ? `A new copy starts ${where}.` : '')}`
       return why ? `stops answering. ${why}` : takers.length ? `is away for a moment, then starts ${where}.` : 'is away until the copy that is starting answers.'
     },
@@ -131,6 +131,7 @@ export const texts = {
   },
   data: {
     where: 'Where its data are',
+    size: size => `${size} of data.`,
     copy: service => `data of ${service}`,
     sentence: text => `${first(text).replaceAll('`', '').replace(/[.]$/, '')}.`,
     seats: {

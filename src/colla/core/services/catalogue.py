@@ -415,7 +415,14 @@ class Catalogue:
             (Key(KIND_REPLICAS, service), encode_body(Replicas(replicas))),
         ]
 
-    def modify(self, service: ServiceId, specification: SignedSpecification, author: MemberId) -> Items:
+    def modify(
+        self,
+        service: ServiceId,
+        specification: SignedSpecification,
+        author: MemberId,
+        *,
+        remember: bool = True,
+    ) -> Items:
         """Another specification; its owner stays and its version grows. Raises as `create`, and `not_found`.
 
         One that does not say who may run it leaves that as it is: only `entrust` opens a service to everybody.
@@ -432,7 +439,7 @@ class Catalogue:
         claimed = entry.claimed if specification.name == before.name else None
         body = encode_body(Specified(entry.nonce, claimed, specification))
         former = (Key(KIND_BEFORE, service), encode_body(Specified(entry.nonce, None, before)))
-        remembered = [former] if is_update(before, specification) else []
+        remembered = [former] if remember and is_update(before, specification) else []
         return [*entrusting, *remembered, (Key(KIND_SPEC, service), body)]
 
     def entrust(self, service: ServiceId, runs_on: RunsOn, author: MemberId) -> Items:

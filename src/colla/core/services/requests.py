@@ -41,6 +41,8 @@ class ModifyService(Change, frozen=True):
 
     service: ServiceId
     specification: SignedSpecification
+    after_failure: bool = False
+    """The version that it replaces did not start: no rollback shall lead there."""
 
 
 class SetActive(Change, frozen=True):
@@ -154,11 +156,12 @@ class ServiceRequests:
     def _items(self, request: Existing, now: Instant) -> Sequence[tuple[Key, bytes]]:
         me, service = self._setting.member(), request.service
         match request:
-            case ModifyService(specification=specification):
+            case ModifyService(specification=specification, after_failure=failed):
                 specification, origin = self._with_data(
                     specification, self._catalogue.changeable(service, me)
                 )
-                return _origin_items(service, origin) + self._catalogue.modify(service, specification, me)
+                items = self._catalogue.modify(service, specification, me, remember=not failed)
+                return _origin_items(service, origin) + items
             case TakeOver(node=node):
                 return self._take_over(self._catalogue.changeable(service, me), node, now)
             case SetActive(active=active, binned_ms=binned_ms):

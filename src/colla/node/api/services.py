@@ -361,9 +361,13 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
         hint = f"Bring it back first (`colla activate {name}`), or erase it to begin anew (`colla eliminate {name} --erase`)."
         raise CollaError("in_the_bin", f"{name} is in the bin, with its data.", hint)
     warning = ""
-    if existing.specification.keeps and is_update(existing.specification, specification):
+    if (
+        existing.specification.keeps
+        and not body.after_failure
+        and is_update(existing.specification, specification)
+    ):
         _, warning = await cut_before(call, existing, "update")
-    written = await call.ask(ModifyService(existing.id, specification))
+    written = await call.ask(ModifyService(existing.id, specification, body.after_failure))
     if body.runs_on == (ANY,) and not existing.specification.runs_on.anybody:
         written = await call.ask(EntrustService(existing.id, RunsOn()))
     if existing.replicas != replicas:

@@ -351,7 +351,7 @@ class Historian:
         if errand.what == "cut":
             return Reply(await self._cut(service, errand.occasion))
         if errand.what == "replace":
-            why = "as it was before a restore"
+            why = "before going back"
             return Reply(
                 await self._data.replace(
                     service.id, checked(tree or self._tree(service.id, errand.state)), why
