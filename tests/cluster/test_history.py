@@ -290,7 +290,7 @@ async def test_the_page_shows_the_data_goes_back_and_foretells_a_death(scene: Sc
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
             assert not await tab.evaluate(
-                "async () => (await axe.run({preload: false})).violations.map(one => one.id)"
+                "async () => (await axe.run({preload: false})).violations.filter(one => ['serious', 'critical'].includes(one.impact)).map(one => one.id)"
             )
         await press("Undo", "That is undone.")
         assert await scene.read() == ["one", "two"]

@@ -437,23 +437,27 @@ class Client:
 
     async def restore_data(self, name: str, state: str) -> types.RestoredAnswer:
         """Let it go on from that cut or branch. Raises `CollaError` (`not_found`, `not_allowed`, `no_pen`…)."""
-        return await self._at_length(name, "data/restore", types.RestoredAnswer, types.RestoreRequest(state))
+        path = f"services/{_quoted(name)}/data/restore"
+        body = types.RestoreRequest(state)
+        return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def import_data(self, name: str, archive: Path) -> types.RestoredAnswer:
         """Let it go on from a tar, with the secrets in it. Raises as `restore_data`, and `bad_archive`."""
-        return await self._at_length(
-            name, "data/import", types.RestoredAnswer, types.ImportRequest(_absolute(archive))
-        )
+        path = f"services/{_quoted(name)}/data/import"
+        body = types.ImportRequest(_absolute(archive))
+        return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def export_data(self, name: str, target: Path, state: str = "") -> types.ExportedAnswer:
         """Write its data, or that cut or branch, and its secrets to a new tar. Raises `CollaError` (`target_exists`…)."""
-        return await self._at_length(
-            name, "data/export", types.ExportedAnswer, types.ExportRequest(_absolute(target), state)
-        )
+        path = f"services/{_quoted(name)}/data/export"
+        body = types.ExportRequest(_absolute(target), state)
+        return await self._call("POST", path, types.ExportedAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def open_data(self, name: str, state: str, called: str = "") -> types.WrittenAnswer:
         """Run that cut or branch beside it, as a new service. Raises as `restore_data`."""
-        return await self._at_length(name, "data/open", types.WrittenAnswer, types.OpenRequest(state, called))
+        path = f"services/{_quoted(name)}/data/open"
+        body = types.OpenRequest(state, called)
+        return await self._call("POST", path, types.WrittenAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def drop_data(self, name: str, state: str) -> None:
         """Delete that cut or branch for good. Raises `CollaError` (`not_found`, `not_allowed`)."""
@@ -466,16 +470,13 @@ class Client:
 
     async def rollback(self, name: str, *, data: bool = False) -> types.RolledBackAnswer:
         """Bring back the version before the last update, perhaps with its data. Raises `CollaError` (`no_version`, `no_cut`…)."""
-        return await self._at_length(name, "rollback", types.RolledBackAnswer, types.RollbackRequest(data))
+        path = f"services/{_quoted(name)}/rollback"
+        body = types.RollbackRequest(data)
+        return await self._call("POST", path, types.RolledBackAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def binned(self) -> tuple[types.BinnedReport, ...]:
         """The removed services whose data are still kept."""
         return await self._call("GET", "bin", tuple[types.BinnedReport, ...])
-
-    async def _at_length(self, name: str, what: str, kind: type[T], body: Any) -> T:
-        return await self._call(
-            "POST", f"services/{_quoted(name)}/{what}", kind, body, timeout_s=TRANSFER_TIMEOUT_S
-        )
 
     # -- messages, events and presence
 
