@@ -495,6 +495,10 @@ class Computer:
         self.objects.put(object_id, size_bytes)
         self.post(ObjectStored(object_id, size_bytes))
 
+    def seat_changed(self, service: ServiceId, before: Kept, *, by_fault: bool) -> None:
+        for observer in self.observers:
+            observer.seat_changed(self, service, before, by_fault=by_fault)
+
     def post(self, event: Event) -> None:
         """Tell the agents, if they run."""
         if self.process is not None:

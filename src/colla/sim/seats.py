@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -45,10 +45,11 @@ from colla.core.contract.events import (
 )
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.keeping import BRANCHES_TOLD_MAX, NOWHERE, Branch, Door, PenBallot, Position, SeatContents
-from colla.sim.network import Parcel
-
-if TYPE_CHECKING:
-    from colla.sim.computer import Computer
+from colla.sim.disk import Disk
+from colla.sim.environment import Environment
+from colla.sim.network import Network, Parcel, SimLinks, Station
+from colla.sim.node_process import Process
+from colla.sim.world import Clock, World
 
 NOTE_BYTES = 600
 """What one note takes on the line."""
@@ -141,10 +142,33 @@ class Stance:
     next_cut_s: float = 0.0
 
 
+class Host(Station, Protocol):
+    """What seats need of their computer."""
+
+    name: str
+    node: NodeId
+    world: World
+    clock: Clock
+    network: Network
+    links: SimLinks | None
+    disk: Disk
+    environment: Environment
+    process: Process | None
+    seats: Seats
+
+    @property
+    def runs(self) -> bool: ...
+    @property
+    def up(self) -> bool: ...
+    def serves(self, service: ServiceId) -> bool: ...
+    def post(self, event: Event) -> None: ...
+    def seat_changed(self, service: ServiceId, before: Kept, *, by_fault: bool) -> None: ...
+
+
 class Seats:
     """See the module's docstring."""
 
-    def __init__(self, computer: Computer, find: Callable[[NodeId], Computer | None]) -> None:
+    def __init__(self, computer: Host, find: Callable[[NodeId], Host | None]) -> None:
         self.computer = computer
         self.find = find
         self.rng = computer.world.random(f"seats/{computer.name}")
@@ -168,8 +192,7 @@ class Seats:
     def keep(self, service: ServiceId, kept: Kept, *, by_fault: bool = False) -> None:
         """This is on the disk from now on."""
         before, self.disk[service] = self.kept(service), kept
-        for observer in self.computer.observers:
-            observer.seat_changed(self.computer, service, before, by_fault=by_fault)
+        self.computer.seat_changed(service, before, by_fault=by_fault)
 
     def lay(self, effect: LaunchReplica) -> bool:
         """Make the folders of a program that is about to start; whether there is a pen for it."""
