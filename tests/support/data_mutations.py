@@ -98,6 +98,16 @@ def an_old_disk_and_a_seat_that_lags_are_left(seed: int) -> None:
     )
 
 
+def an_old_writer_wakes_beside_its_successors_empty_disk(seed: int) -> None:
+    wiki = Wiki("consistent")
+    old = wiki.writer
+    wiki.group.network.add(Losing((PenBeat, PenAsk), targets=(old.name,)))
+    wiki.do(acts.Suspend(at_s=0, node="writer", lasts_s=7.0))
+    wiki.group.until(lambda: wiki.clients.writer is not old, 6.5)
+    next(one for one in wiki.group.computers if one not in (old, wiki.writer)).power_off()
+    then_peace(wiki, 8.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
+
+
 def the_writer_dies_with_what_only_it_has(seed: int) -> None:
     lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.0)
     wiki = Wiki("consistent", witness=True)
@@ -191,6 +201,13 @@ LEFT_OUT = (
         *LOST,
         instead(rules, "is_stored", lambda seating, have: rules.is_enough(seating, [*have, seating.witness])),
         the_writer_dies_with_what_only_it_has,
+    ),
+    (
+        "a seat that has lost its disk follows whoever beats",
+        "data (4): an older door opens after a newer one",
+        r"\(4\) ",
+        instead(rules, "may_rejoin", lambda *_, leased: True),
+        an_old_writer_wakes_beside_its_successors_empty_disk,
     ),
     (
         "answers are not held",

@@ -150,6 +150,8 @@ class PenBeat(Message, frozen=True, tag="pen*"):
     heard: Annotated[tuple[tuple[_CountOrNone, _CountOrNone], ...], Meta(max_length=LISTED_MAX)]
     charter: Charter | None = None
     ancestors: Line = ()
+    leased: bool = False
+    """Beside a charter: whether the holder had a lease when it sent this."""
 
 
 class PenEcho(Message, frozen=True, tag="pen="):

@@ -123,6 +123,13 @@ def has_old_disk(node: NodeId, standing: Standing, marks: Iterable[Mark]) -> boo
     return any(mark.node == node and (accepted < mark.accepted or kept < mark.kept) for mark in marks)
 
 
+def may_rejoin(charter: Charter, node: NodeId, *, leased: bool) -> bool:
+    """Whether a seat without any list may accept this one. If it votes there it has lost its disk, and perhaps a higher promise with
+    it: only a lease that others gave shows that this holder is still the one.
+    """
+    return leased or node not in charter.voting
+
+
 def is_made_good(charter: Charter, standings: Mapping[NodeId, Standing]) -> bool:
     """Whether all who vote are here, and another has all that the last holder had before its data were damaged. Its promises are
     whole, so nothing is to be waited for, even where nobody is enough without it.

@@ -316,6 +316,8 @@ class Seat:
         ballot, charter, had, me = beat.reign.ballot, beat.charter, self.cell.charter, self._setting.me
         if charter is None or (had is not None and had.ballot == ballot and had.revision >= charter.revision):
             return True
+        if had is None and not rules.may_rejoin(charter, me, leased=beat.leased):
+            return True
         if had is None or had.ballot != ballot:
             if not self.fenced or self.busy:
                 return False

@@ -184,7 +184,10 @@ class Writing:
             if node not in wanted and (knows or not here):
                 del self._peers[node]
             elif here:
-                told = beat if knows else replace(beat, charter=charter, ancestors=self._ancestors)
+                told = beat
+                if not knows:
+                    leased = now.boot_s < self._lease_from_s() + self._config.lease_s
+                    told = replace(beat, charter=charter, ancestors=self._ancestors, leased=leased)
                 self._setting.outbox.send(node, told, unbarriered=True)
 
     def _feed(self, now: Instant) -> None:
