@@ -100,7 +100,7 @@ async def moves(town: Town) -> None:
 
 
 async def measure(base: Path, part: str, count: int) -> None:
-    async with town_of(base, 3) as town:
+    async with town_of(base, 3, mains=part == "consistent") as town:
         if part == "consistent":
             await deaths(town, "consistent", count)
         elif part == "available":

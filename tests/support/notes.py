@@ -51,8 +51,9 @@ class Answer(NamedTuple):
 class Town:
     """A group, and a browser on each of its computers. `confirmed`: every note that was, and when."""
 
-    def __init__(self, base: Path, stack: AsyncExitStack) -> None:
+    def __init__(self, base: Path, stack: AsyncExitStack, mains: bool) -> None:
         self.base, self.stack = base, stack
+        self._mains = power.on_mains(base) if mains and not power.LACKING else []
         self.network = stack.enter_context(Network())
         self.computers: list[Computer] = []
         self.confirmed: dict[str, float] = {}
@@ -71,8 +72,7 @@ class Town:
     async def add(self, gives: Contribution = GIVES) -> Computer:
         """One more computer of the founder, not yet started."""
         name = f"home{len(self.computers) + 1}"
-        mains = [] if power.LACKING else power.on_mains(self.base)
-        computer = Computer(self.base, name, self.network.add(name) + mains)
+        computer = Computer(self.base, name, self.network.add(name) + self._mains)
         self.stack.callback(computer.unplug)
         if self.computers:
             invited = await self.living[0].ask(
@@ -226,7 +226,7 @@ async def power_fails(*computers: Computer, burnt: Computer | None = None) -> tu
             computer.unplug()
             if computer is burnt:
                 remove_tree(computer.folder / "seats")
-        return at_s, sum(power.lose_unsynced(computer.folder / "seats") for computer in computers)
+        return at_s, sum(power.lose_unsynced(computer.folder) for computer in computers)
 
     return await asyncio.to_thread(strike)
 
@@ -257,10 +257,10 @@ async def writer_dies(town: Town, notes: int, *, with_seats: bool) -> Death:
 
 
 @asynccontextmanager
-async def town_of(base: Path, count: int) -> AsyncIterator[Town]:
-    """So many computers that see each other. A failure shows the ends of their logs."""
+async def town_of(base: Path, count: int, *, mains: bool = True) -> AsyncIterator[Town]:
+    """So many computers that see each other. On `mains` they can lose unsynced writes, and write more slowly. A failure shows the ends of their logs."""
     async with AsyncExitStack() as stack:
-        town = Town(base, stack)
+        town = Town(base, stack, mains)
         try:
             await (await town.add()).up()
             await asyncio.gather(*[(await town.add()).up() for _ in range(count - 1)])

@@ -1,4 +1,4 @@
-"""A power failure that takes what seats had not synced: killing a process alone leaves all that it wrote.
+"""A power failure that takes what seats had not synced, of data and of promises: killing a process alone leaves all that it wrote.
 
     computer.prefix += on_mains(tmp_path)      # before it starts
     computer.unplug(); lose_unsynced(computer.home)
@@ -32,7 +32,7 @@ def on_mains(folder: Path) -> list[str]:
 def lose_unsynced(folder: Path, chance: Random | None = None) -> int:
     """Undo them below this folder, whose writers are dead; by `chance` only some, as disks write in any order. Returns how many."""
     lost = 0
-    for path in sorted(folder.rglob("seat.db*.unsynced")):
+    for path in sorted(folder.rglob("*.db*.unsynced")):
         data, at, notes = path.read_bytes(), 0, []
         path.unlink()
         while at + NOTE.size <= len(data):
