@@ -1,6 +1,6 @@
 """Each rule of the pen left out on purpose, and a scene in which the checkers of `sim/notes.py` must miss it.
 
-Run as a program, it says after how many seeds of the hunt each is missed: `PYTHONPATH=. python tests/support/data_mutations.py 300`.
+Run as a program, it says after how many seeds of the hunt each is missed: `PYTHONPATH=. python tests/support/data_mutations.py 80`.
 """
 
 from __future__ import annotations
@@ -137,6 +137,7 @@ def a_cut_hangs(seed: int) -> None:
     then_peace(wiki, 3.0, acts.HangFreezes(at_s=0, node="writer"), acts.Write(at_s=0.1))
 
 
+FIRST_SEED = 2000
 LOST = ("data (1): an answer lacks a note that was confirmed", r"\([12]\) n\d")
 DOORS = ("data (4): two doors are open, or an older one after a newer", r"\(4\) the door")
 LEFT_OUT = (
@@ -243,7 +244,7 @@ def seeds_until_missed(breaks: Callable[[MonkeyPatch], None], seeds_max: int) ->
     """One seed of each group is tried."""
     with MonkeyPatch.context() as patch:
         breaks(patch)
-        return next((n + 1 for n in range(seeds_max) if run_seed(Seed(n * SEEDS_OF_A_GROUP)).failed), None)
+        return next((n + 1 for n in range(seeds_max) if run_seed(Seed(FIRST_SEED + n * SEEDS_OF_A_GROUP)).failed), None)
 
 
 if __name__ == "__main__":
