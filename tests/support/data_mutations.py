@@ -244,7 +244,10 @@ def seeds_until_missed(breaks: Callable[[MonkeyPatch], None], seeds_max: int) ->
     """One seed of each group is tried."""
     with MonkeyPatch.context() as patch:
         breaks(patch)
-        return next((n + 1 for n in range(seeds_max) if run_seed(Seed(FIRST_SEED + n * SEEDS_OF_A_GROUP)).failed), None)
+        return next(
+            (n + 1 for n in range(seeds_max) if run_seed(Seed(FIRST_SEED + n * SEEDS_OF_A_GROUP)).failed),
+            None,
+        )
 
 
 if __name__ == "__main__":
