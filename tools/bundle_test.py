@@ -32,7 +32,7 @@ STEP_S = 240
 NET = "10.77.0"
 PAGE = "Books we love"
 JOINING = f"--give all --no-lan --timeout {STEP_S}"
-IMPORTS = "import bz2, ctypes, lzma, sqlite3, ssl, docker, wasmtime, yaml, zeroconf, uv; uv.find_uv_bin()"
+IMPORTS = "import bz2, ctypes, lzma, sqlite3, ssl, wasmtime, yaml, zeroconf, uv; uv.find_uv_bin()"
 
 
 def main() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -299,7 +298,9 @@ async def leave(
             await _ended(here, node.pid, STOP_TIMEOUT_S)
     kept = None
     if delete:
-        shutil.rmtree(folder)
+        from colla.client.engine import remove_with_volumes
+
+        remove_with_volumes(folder)
     else:
         kept = put_aside(folder)
     here.out.result(

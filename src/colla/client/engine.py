@@ -133,6 +133,15 @@ def with_full_names(dockerfile: str, args: Mapping[str, str]) -> str:
     return _COPY_FROM.sub(full, _FROM.sub(full, dockerfile))
 
 
+def remove_with_volumes(folder: Path) -> None:
+    """Delete a node's folder: what containers wrote into it belongs to ids that only the engine has. Raises `OSError`."""
+    try:
+        shutil.rmtree(folder)
+    except PermissionError:
+        if not shutil.which("podman") or _run(["podman", "unshare", "rm", "-rf", "--", str(folder)])[0]:
+            raise
+
+
 def _engine() -> str:
     for engine in ("podman", "docker"):
         if shutil.which(engine):

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
-SERVE = "hostname > /www/index.html; trap 'echo leaving; exit 0' TERM USR1; httpd -f -p 80 -h /www & wait"
+SERVE = "hostname > /www/index.html; trap 'echo leaving >/dev/stdout; exit 0' TERM USR1; httpd -f -p 80 -h /www & wait"
 SHARED = Mount("volume", "/seeded", "shared")
 
 

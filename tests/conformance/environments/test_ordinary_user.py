@@ -11,6 +11,8 @@ from pathlib import Path
 
 import oci
 import pytest
+import street
+from computers import MARK
 from ordinary_user import NOBODY, Nobody, ordinary_user
 from samples import container_sample, wasm_sample
 
@@ -60,6 +62,21 @@ def test_container(nobody: Nobody) -> None:
         rules_hold(nobody, "container", artifact=container_sample(nobody.folder / "container").folder)
     finally:
         nobody.run("podman", "system", "migrate")  # Ends the process that keeps the user namespace.
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(bool(street.problem()), reason=street.problem() or "all is there")
+def test_households_and_escapes(nobody: Nobody) -> None:
+    """Those very tests, run by a user with further ids."""
+    home, here = street.Home(nobody.folder, "other", 7009), Path(__file__).parent
+    subprocess.run(["chown", "-R", "7009:7009", home.own], check=True)
+    tests = [here / "test_households.py", here.parent / "escape/test_container.py"]
+    words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.own}/t")
+    try:
+        subprocess.run([*home.prefix, f"{MARK}={home.home}", *words, *tests], check=True)
+    finally:
+        home.clear()
 
 
 def test_container_without_an_engine(nobody: Nobody) -> None:

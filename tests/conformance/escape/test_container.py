@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import socket
+import sys
 import tarfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -16,6 +17,8 @@ import pytest_asyncio
 from container_bench import Bench, own_podman
 
 from colla.environments.container_image import read_image
+from colla.environments.household import jail
+from colla.environments.household.plan import FIRST_ID, IDS
 from colla.environments.protocol import EnvironmentFault, GroupAccess
 from colla.environments.runtime import Place
 from colla.model.service import (
@@ -259,7 +262,16 @@ async def test_bombs_are_bounded(bench: Bench) -> None:
     assert all(0 < size <= 64 << 20 for size in written), written
 
 
-@pytest.mark.parametrize("opening", ["exec >/bomb", "exec >/volume/bomb", "exec >/bomb; rm /bomb"])
+@pytest.mark.parametrize(
+    "opening",
+    [
+        "exec >/bomb",
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in ("exec >/volume/bomb", "exec >/bomb; rm /bomb")
+        ),
+    ],
+)
 async def test_what_it_writes_to_the_disk_is_bounded(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, opening: str
 ) -> None:
@@ -268,6 +280,38 @@ async def test_what_it_writes_to_the_disk_is_bounded(
     program = Program("filler", command=("sh", "-c", script), mounts=(Mount("volume", "/volume", "volume"),))
     replica, _ = await bench.launch(bench.household(oci.image([]), program))
     assert "it wrote more than 8 MiB" in (await replica.until_exit()).message
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="without root it is started inside Podman's user namespace")
+async def test_a_follower_that_a_database_took_over_reaches_only_what_is_kept(
+    tmp_path: Path, listening: int
+) -> None:
+    for folder in ("kept", "empty"):
+        (tmp_path / folder).mkdir()
+    os.chown(tmp_path / "kept", FIRST_ID, FIRST_ID)
+    attempts = [
+        "touch /kept/x", "chown 999 /kept/x", f"ls {tmp_path}", f"ls /proc/1/root/..{tmp_path}", "touch /x", "chroot / /bin/true",
+        "mount -t tmpfs none /kept", f"kill -0 {os.getpid()}", f"nc -w 1 127.0.0.1 {listening}",
+    ]  # fmt: skip
+    script = "; ".join(f"{one} 2>/dev/null && echo {one}" for one in attempts)
+    words = [
+        FIRST_ID,
+        IDS,
+        tmp_path / "kept",
+        tmp_path / "empty",
+        "/usr",
+        "/bin",
+        "--",
+        oci.BUSYBOX,
+        "sh",
+        "-c",
+        script,
+    ]
+    jailed = await asyncio.create_subprocess_exec(
+        sys.executable, "-IS", jail.__file__, *map(str, words), stdout=asyncio.subprocess.PIPE
+    )
+    assert (await jailed.communicate())[0].decode().splitlines() == attempts[:2]
+    assert (tmp_path / "kept/x").stat().st_uid == FIRST_ID + 999
 
 
 async def test_archives_do_not_leave_their_storage(bench: Bench, tmp_path: Path) -> None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from patience import eventually
 
-from colla.access.forwards import Forwards
+from colla.access.forwards import Forwards, port_called
 from colla.access.interface import (
     PASS_BYTES_MAX,
     ForItsMember,
@@ -35,6 +37,7 @@ from colla.access.tunnels import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, ServiceId
+from colla.model.service import Port
 
 HEADER = TunnelHeader(ServiceId(b"s" * 16), ReplicaId(b"r" * 16))
 
@@ -222,6 +225,41 @@ async def shout(port: int, text: bytes) -> bytes:
     answer = await reader.read()
     writer.close()
     return answer
+
+
+PORTS = (Port("web"), Port("game", 7, "udp", 7007), Port("db", 5432, "tcp"), Port("old", 5432, "tcp", 5433))
+
+
+def test_a_port_is_called_by_its_numbers_or_its_container(group):
+    located = replace(group.locate("blog"), ports=PORTS)
+    assert tuple(port_called(located, words) for words in ("web", "7007/udp", "db:5432", "5433")) == PORTS
+    with pytest.raises(CollaError, match="no port 7/tcp") as failed:
+        port_called(located, "7/tcp")
+    assert failed.value.hint == "Say one of these: web, game:7007/udp, db:5432, old:5433."
+    with pytest.raises(CollaError, match="more than one port 5432"):
+        port_called(located, "5432")
+
+
+async def test_datagrams_stay_whole_and_are_the_members_alone(group, forwards, monkeypatch):
+    async def echo(reader, writer):
+        while data := await reader.read(700):
+            writer.write(data)
+        writer.close()
+
+    replica = await group.add_raw(echo)
+    located = replace(group.locate("blog"), ports=PORTS)
+    monkeypatch.setattr(group, "locate", lambda _: located)
+    there = ("127.0.0.1", (await forwards.open("blog", to="game")).port)
+    with socket.socket(type=socket.SOCK_DGRAM) as own, socket.socket(type=socket.SOCK_DGRAM) as others:
+        if os.getuid() == 0:
+            os.fchown(others.fileno(), 65534, 65534)
+            others.sendto(b"let me in", there)
+        own.setblocking(False)
+        sent = [b"one", b"", bytes(5000)]
+        for datagram in sent:
+            own.sendto(datagram, there)
+        assert [await asyncio.get_running_loop().sock_recv(own, 9000) for _ in sent] == sent
+    assert replica.opened == 1
 
 
 async def test_a_forward_leads_to_the_nearest_live_replica(group, forwards):

@@ -103,7 +103,7 @@ def read_report(place: Path) -> Report:
 
 def in_memory(replica: str) -> Path:
     """The replica's folder for what has secrets in it."""
-    return Path(f"/dev/shm/colla-{os.getuid()}-{replica}")
+    return Path(f"/dev/shm/colla-replica-{replica}")
 
 
 def ports_of(spec: ReplicaSpec) -> tuple[Port, ...]:

@@ -47,6 +47,13 @@ def enter_server(url: str) -> None:
         enter(asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), "user")
 
 
+def open_up_streams(pid: int) -> None:
+    """Of a container that has not started: the pipes are the engine's, and web servers open them anew as /dev/stderr."""
+    for stream in (Path(f"/proc/{pid}/fd/{number}") for number in range(3)):
+        if stream.is_fifo():
+            stream.chmod(0o666)
+
+
 def members(firsts: Iterable[int]) -> list[int]:
     """All processes of the containers whose first ones these are. None of them can make a namespace to hide in."""
     wanted = {_namespace(str(pid)) for pid in firsts} - {"", _namespace("self")}

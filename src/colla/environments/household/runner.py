@@ -118,6 +118,8 @@ class Container:
             return
         self.groups = processes.Groups(self.first.pid, about["Id"])
         house.tell()
+        if house.plan.abilities.is_podman and house.first_id:
+            processes.open_up_streams(self.first.pid)
         if house.plan.abilities.is_podman and self.written is None:
             upper = (about["GraphDriver"]["Data"] or {}).get("UpperDir")
             self.written = Path(upper) if upper else await asyncio.to_thread(house.root_of, self.program.name)
@@ -207,6 +209,19 @@ class Container:
     def has_decided(self, condition: Condition) -> bool:
         """Whether it has come so far, or never will."""
         return condition in self.reached or self.over
+
+    def is_unchecked_store(self) -> bool:
+        """Whether it looks like a database without a health check: until it listens, visitors would see errors. Workers never
+        listen, and have their application's image."""
+        alone = sum(one.image.id == self.image.id for one in self.house.containers.values()) == 1
+        checked = self.program.health is not None and bool(self.program.health.command)
+        return (
+            alone
+            and bool(self.image.volumes)
+            and self.program.essential
+            and not checked
+            and self is not self.house.front
+        )
 
     def is_coming_up(self) -> bool:
         """Whether others may still wait for it in vain."""
@@ -345,7 +360,7 @@ class Household:
 
     def __init__(self, told: plan.Plan, first_id: int) -> None:
         self.plan, self.spec, self.engine = told, told.spec, Engine(told.engine)
-        self._first_id = first_id
+        self.first_id = first_id
         self._place = Place(Path(told.place), Path(told.endpoint))
         self._programs = plan.programs_of(told.spec)
         self.containers = {program.name: Container(self, program, image) for program, image in self._programs}
@@ -450,6 +465,8 @@ class Household:
         for name, one in self.containers.items():
             if one.problem and one.program.essential:
                 return f"the container {name} {one.problem}"
+            if not self._report.ready and one.is_unchecked_store() and one.is_coming_up():
+                return f"the container {name} does not listen yet"
         if self._report.ready or not (self.front and self._door) or self.front.find(self._door):
             return ""
         usual = " or ".join(map(str, self.front.usual_ports(self._door)))
@@ -492,7 +509,7 @@ class Household:
             )
             return
         folders = files.Files(
-            self.spec, self._place.scratch, plan.in_memory(self.spec.replica), self._first_id
+            self.spec, self._place.scratch, plan.in_memory(self.spec.replica), self.first_id
         )
         more = {}
         if usual := self.plan.abilities.system_calls:
@@ -503,7 +520,7 @@ class Household:
             for program, image in self._programs:
                 mounts = folders.mounts(program, self.addresses.files(program))
                 mounts += [files.bind(door, plan.DOOR, read_only=True)] if door else []
-                asked = plan.of_podman(self.plan, program, image, mounts, self._first_id)
+                asked = plan.of_podman(self.plan, program, image, mounts, self.first_id)
                 self.engine.call("POST", f"{LIBPOD}/containers/create", asked | more)
             folders.seed(self._programs, functools.cache(self.root_of))
 
@@ -631,10 +648,10 @@ class Household:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         ready = root / READY.decode()
         # While the root is ours, as the node has made it, no container can change anything in it.
-        if root.stat().st_uid == os.getuid() != self._first_id and ready.is_dir() and not ready.is_symlink():
+        if root.stat().st_uid == os.getuid() != self.first_id and ready.is_dir() and not ready.is_symlink():
             for path in (*ready.iterdir(), ready):
-                os.chown(path, self._first_id, self._first_id, follow_symlinks=False)
-        os.chown(root, self._first_id, self._first_id)
+                os.chown(path, self.first_id, self.first_id, follow_symlinks=False)
+        os.chown(root, self.first_id, self.first_id)
         kept = Kept(
             root=jail.KEPT,
             folders=[place_of(folder) for folder in (VOLUMES, *plan.kept_folders(self.spec))],
@@ -645,7 +662,7 @@ class Household:
         )
         system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_FOLDERS) if Path(name).is_dir())
         shown = (*system, *sandbox.interpreter_folders(), Path(sandbox.__file__).with_name("bridge"))
-        words = (self._first_id, plan.IDS, root, private_folder(self._place.scratch / "jail"), *shown)
+        words = (self.first_id, plan.IDS, root, private_folder(self._place.scratch / "jail"), *shown)
         before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
         return Escort(kept, listen_on(self._place.follower).detach(), self, before)
 

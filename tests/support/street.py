@@ -1,0 +1,191 @@
+"""Real computers that run containers, each as a user of its own with other ids and its own Podman, in one home network.
+
+It needs root, and changes nothing of this computer: its users exist only in a mount namespace, its addresses only in a network namespace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import debian_layers
+import oci
+import psutil
+from computers import Computer, sees
+from ordinary_user import ordinary_user
+from patience import eventually
+from registry import registry
+
+from colla.client import types
+from colla.environments.household.jail import NAMESPACES, system_call
+from colla.environments.household.plan import FIRST_ID, REPORT, in_memory, read_report
+from colla.environments.household.processes import set_frozen
+from colla.model.contribution import gives_all
+
+PHONE = "192.168.77.9"
+GIVES = gives_all(2.0, 8 << 30, 64 << 30, ("container",))
+WITH_USERS = 'for name in passwd subuid subgid; do mount --bind "$0/$name" /etc/$name; done; mount --bind "$0/shm" /dev/shm; cd /; exec "$@"'
+
+
+def problem() -> str:
+    """Why there can be none here; empty when there can."""
+    return (
+        oci.problem()
+        or debian_layers.problem()
+        or ("" if shutil.which("newuidmap") else "uidmap is not installed")
+    )
+
+
+class Home(Computer):
+    """The computer of `user`. `first_id` + N is who user N of a container is there."""
+
+    def __init__(self, base: Path, name: str, user: int) -> None:
+        super().__init__(base, name)
+        self.user, self.own = user, base / f"{name}-user"
+        self.first_id = user * 70_000 - 1 if user else FIRST_ID
+        told = oci.podman_settings(self.own, "overlay")
+        if user:
+            told |= dict.fromkeys(("HOME", "XDG_RUNTIME_DIR", "TMPDIR"), str(self.own)) | {
+                "USER": name,
+                "PATH": "/usr/bin:/usr/sbin:/bin",
+            }
+            (self.own / "passwd").write_text(f"root:x:0:0::/:\n{name}:x:{user}:{user}::{self.own}:/bin/sh\n")
+            (self.own / "shm").mkdir()
+            for ranges in ("subuid", "subgid"):
+                (self.own / ranges).write_text(f"{name}:{self.first_id + 1}:65536\n")
+            self.prefix = ["unshare", "-m", "sh", "-ec", WITH_USERS, str(self.own)]
+            self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+        self.prefix += ["env", *(f"{name}={text}" for name, text in told.items())]
+
+    def marked(self) -> list[psutil.Process]:
+        """With its containers, which are nobody's children."""
+        found = super().marked()
+        for process in psutil.process_iter(["cmdline"]):
+            if any(word.startswith(f"{self.own}/") for word in process.info["cmdline"] or ()):
+                with suppress(psutil.Error):
+                    found += [process, *process.children(recursive=True)]
+        return found
+
+    def clear(self) -> None:
+        """Leave nothing of it."""
+        self.unplug()
+        if not self.user:
+            for report in self.home.rglob(REPORT):
+                shutil.rmtree(in_memory(report.parent.name), ignore_errors=True)
+            for _ in range(2):  # At first it only finds that they died unseen.
+                subprocess.run([*self.prefix, "podman", "rm", "-af", "-t0"], capture_output=True)
+            for mount in reversed(psutil.disk_partitions(all=True)):
+                if mount.mountpoint.startswith(f"{self.own}/"):
+                    subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
+
+    def unplug(self) -> float:
+        """What is frozen at that moment dies only when it is thawed."""
+        for process in self.marked():
+            with suppress(psutil.Error):
+                process.kill()
+        for report in self.home.rglob(REPORT):
+            for freezer in read_report(report.parent).freezers:
+                set_frozen(Path(freezer), False)
+        return super().unplug()
+
+    def socket(self, kind: int = socket.SOCK_STREAM) -> socket.socket:
+        """One of its user's."""
+        made = socket.socket(type=kind)
+        os.fchown(made.fileno(), self.user, self.user)
+        made.setblocking(False)
+        return made
+
+    def browser(self) -> aiohttp.ClientSession:
+        """Its user's."""
+        connector = aiohttp.TCPConnector(resolver=_Localhost(), socket_factory=lambda _: self.socket())
+        return aiohttp.ClientSession(connector=connector)
+
+    async def url(self, service: str) -> str:
+        gateway = (await self.ask(lambda client: client.node())).gateway
+        return f"http://{service}.localhost:{gateway.rpartition(':')[2]}"
+
+
+class _Localhost(aiohttp.ThreadedResolver):
+    async def resolve(self, host: str, port: int = 0, family: int = 0) -> list[aiohttp.abc.ResolveResult]:
+        return await super().resolve("127.0.0.1", port)
+
+
+class Street:
+    """The computers, whose terminals reach the registry."""
+
+    def __init__(self, homes: list[Home], variables: dict[str, str]) -> None:
+        self.homes, self._variables = homes, variables
+
+    async def colla(self, at: Home, *words: str) -> str:
+        """What the command prints; it must succeed."""
+        variables = os.environ | self._variables | {"COLLA_HOME": str(at.home)}
+        running = await asyncio.create_subprocess_exec(
+            *at.prefix,
+            at.python,
+            "-m",
+            "colla",
+            *words,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+        )
+        said = (await running.communicate())[0].decode()
+        assert running.returncode == 0, said
+        return said
+
+
+@contextmanager
+def _home_network() -> Iterator[None]:
+    """For this thread, and what it starts."""
+    with Path("/proc/thread-self/ns/net").open("rb") as before:
+        system_call("unshare", NAMESPACES["net"])
+        try:
+            steps = ["link set lo up", "link add home0 up type veth peer name home1", "link set home1 up"]
+            steps += ["address add 192.168.77.1/24 dev home0", f"route add local {PHONE} dev lo"]
+            subprocess.run(["ip", "-batch", "-"], input="\n".join(steps), text=True, check=True)
+            yield
+        finally:
+            system_call("setns", before.fileno(), NAMESPACES["net"])
+
+
+@asynccontextmanager
+async def street_of(*users: int) -> AsyncIterator[Street]:
+    """One member's computers, running as these users, that see each other. A failure shows the ends of their logs."""
+    async with AsyncExitStack() as stack:
+        nobody = stack.enter_context(ordinary_user())
+        stack.enter_context(_home_network())
+        variables = stack.enter_context(registry(nobody.folder))
+        homes = [Home(nobody.folder, f"home{number}", user) for number, user in enumerate(users, 1)]
+        try:
+            for home in homes:
+                stack.callback(home.clear)
+                (home.python,) = nobody.program()
+                if home is homes[0]:
+                    home.found("circle", "hashing", GIVES)
+                else:
+                    invited = await homes[0].ask(
+                        lambda client: client.invite(types.InviteRequest(my_computer=True))
+                    )
+                    home.prepare(invited.ticket, GIVES, "anna")
+                await asyncio.to_thread(
+                    subprocess.run,
+                    ["chown", "-R", f"{home.user}:{home.user}", home.home, home.own],
+                    check=True,
+                )
+                await home.up()
+            for home in homes:
+                await eventually(lambda one=home: sees(one, len(homes)), f"{home.name} sees all")
+            yield Street(homes, variables)
+        except BaseException:
+            for home in homes:
+                print(home.log_tail(20))
+                for log in home.home.rglob("replicas/*/log.0"):
+                    print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
+            raise
