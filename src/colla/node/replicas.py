@@ -446,7 +446,8 @@ class Replicas:
         while True:
             await asyncio.sleep(AHEAD_S)
             large = (one for one in expected() if one.object_bytes >= AHEAD_BYTES_MIN)
-            wanted = {one.object: one for one in large if one.environment in AHEAD_KINDS}
+            # An engine never gives back the room of an image: that is worth it only where data wait for a successor.
+            wanted = {one.object: one for one in large if one.environment in AHEAD_KINDS or one.keeps}
             looks = {object_id: looks.get(object_id, 0) + 1 for object_id in wanted}
             # Once, and not at first sight: a version that is replaced at once is not worth it.
             for one in [wanted[object_id] for object_id, count in looks.items() if count == 2]:
@@ -456,6 +457,7 @@ class Replicas:
                     self._ahead = one.object.hex()
                     await self._wake(client)
                     await client.prepare(await self._artifact(one), Progress(one.name).told)
+                    log.info("%s is prepared, should it have to run here", one.name)
                 except (CollaError, OSError) as error:
                     log.warning("%s could not be prepared ahead: %s", one.name, error)
                 finally:
