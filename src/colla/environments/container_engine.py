@@ -110,17 +110,21 @@ class Engine:
 
     def abilities(self) -> Abilities:
         """Asked anew, which takes Podman a while."""
-        about = self.call("GET", "/info")
-        is_podman = "BuildahVersion" in about
-        limits = tuple(name for name, key in _LIMITS.items() if about.get(key))
-        filters = (f"{folder}/containers/seccomp.json" for folder in ("/etc", "/usr/share"))
-        system_calls = next((path for path in filters if is_podman and Path(path).exists()), "")
-        if is_podman and os.getuid() != 0:
-            # Without root it has those of version 2 that systemd hands to the user, whatever it says of the computer.
+        try:
             host = self.call("GET", f"{LIBPOD}/info")["host"]
-            given = (host["cgroupControllers"] or ()) if host["cgroupManager"] == "systemd" else ()
-            limits = tuple(name for name in _LIMITS if CONTROLLERS[name] in given)
-        return Abilities(is_podman, has_init(about, is_podman), limits, system_calls)
+        except EnvironmentFault as error:
+            if error.retryable:
+                raise
+            about = self.call("GET", "/info")  # Docker does not know that call.
+            return Abilities(
+                False, has_init(about, False), tuple(name for name, key in _LIMITS.items() if about.get(key))
+            )
+        # Without root it has only the control groups that systemd hands to the user.
+        usable = os.getuid() == 0 or host["cgroupManager"] == "systemd"
+        limits = tuple(
+            name for name in _LIMITS if usable and CONTROLLERS[name] in (host["cgroupControllers"] or ())
+        )
+        return Abilities(True, has_init(host, True), limits, host["security"]["seccompProfilePath"])
 
     def find(self, path: str) -> Any:
         """What it says of that; None where it has no such thing."""
