@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from colla.cli.demo.measured import Act, Dark
-from colla.cli.demo.stage import APP, LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, SITE, Stage
+from colla.cli.demo.measured import APP, SITE, Act, Dark
+from colla.cli.demo.stage import LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, Stage
 from colla.cli.demo.watching import MASTER_SEEN, TOOK_OVER, find, running
 from colla.cli.demo.writing import WIKI, write_through_deaths
 from colla.client.types import StatusReport, WhyReport

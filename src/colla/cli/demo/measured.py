@@ -1,6 +1,6 @@
 """What the client of the demo saw, and the demo's result: reading its log as it grows, counting, the table. Pure but for reading and printing.
 
-A request fails when its answer is wrong, missing or later than 2 s. It counts only where a replica lived while it was open: `Dark`
+A request fails when its answer is wrong, missing or later than `LATE_S`. It counts only where a replica lived while it was open: `Dark`
 intervals, in which everything was off, are left out and reported by themselves. The targets are those of the project for real processes of
 this kind; a missed target is shown, a failed request or a lost service fails the demo.
 """
@@ -15,7 +15,9 @@ import msgspec
 from colla.cli.demo.asker import Asked
 from colla.cli.output import Output
 
-LATE_S = 2.0
+SITE, APP = "site", "app"
+LATE_S = {SITE: 2.0, APP: 5.0}
+"""A program's visitors stay with their copy until its computer is doubted; for files a second one is asked at once."""
 FAILURES_SHOWN = 3
 
 
@@ -63,7 +65,7 @@ def failure(asked: Asked) -> str:
     """Why the request counts as failed, or ""."""
     if asked.error:
         return asked.error
-    return f"answered after {asked.took_s:.1f} s" if asked.took_s > LATE_S else ""
+    return f"answered after {asked.took_s:.1f} s" if asked.took_s > LATE_S[asked.service] else ""
 
 
 def in_the_dark(asked: Asked, dark: Sequence[Dark]) -> bool:

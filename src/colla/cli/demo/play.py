@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 from colla.cli.demo.acts import ACTS, how_to_look
-from colla.cli.demo.measured import Result, dark_seconds, missed, show, tally, tally_acts
-from colla.cli.demo.stage import APP, SITE, Stage, short_root, site_paths
+from colla.cli.demo.measured import APP, SITE, Result, dark_seconds, missed, show, tally, tally_acts
+from colla.cli.demo.stage import Stage, short_root, site_paths
 from colla.cli.output import Output
 from colla.client.deploying import STATIC, Said, plan_deploy
 from colla.model.errors import CollaError

@@ -21,7 +21,7 @@ import msgspec
 
 from colla.cli.demo.asker import REQUEST_TIMEOUT_S, Plan, Target, body_digest
 from colla.cli.demo.computers import Computer
-from colla.cli.demo.measured import Act, Dark, RequestLog, Sentences
+from colla.cli.demo.measured import APP, SITE, Act, Dark, RequestLog, Sentences
 from colla.cli.demo.watching import (
     TOLD_ABSENT,
     UNPLUGGED,
@@ -150,7 +150,6 @@ def site_paths(folder: Path) -> dict[str, Path]:
 
 
 GROUP = "demo"
-SITE, APP = "site", "app"
 REPLICAS = 3
 FOUNDER, LAPTOP = "ana-nas", "ana-laptop"
 COMPUTERS = {
