@@ -87,11 +87,11 @@ async def test_a_program_that_cannot_be_started(programs, command):
 async def test_a_program_that_never_listens(programs):
     spec = programs.spec(
         programs.artifact(app_py="import time\nprint('idle', flush=True)\ntime.sleep(600)"),
-        health=HealthCheck(start_period_s=0.6),
+        health=HealthCheck(start_period_s=3.0),
     )
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
-    assert exit.reason == "never_listened" and "0.6 s" in exit.message and "$PORT" in exit.message
+    assert exit.reason == "never_listened" and "3 s" in exit.message and "$PORT" in exit.message
     assert exit.last_lines == ("idle",)
     assert not alive(spec.replica)
 

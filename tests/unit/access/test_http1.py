@@ -242,7 +242,7 @@ class NoTunnels:
 
 
 async def used(number: int, head: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n") -> Connection:
-    connection = Connection(Cut([head]), at(number).replica, NOBODY)
+    connection = Connection(Cut([head]), at(number).replica, NOBODY, None)
     await connection.read_head("GET")
     return connection
 
