@@ -228,9 +228,9 @@ BROKEN = {
     "memory": ({"app.py": "import time; x = b'x' * (300 << 20); time.sleep(99)"}, "--memory 512MiB"),
     "architecture": (
         RUN | {"run": "\x7fELF\x02\x01\x01" + "\0" * 9 + "\x02\0\x28\0"},
-        "another kind of processor",
+        "made for 32-bit ARM",
     ),
-    "interpreter": (RUN | {"run": "#!/bin/sh\r\n"}, "line ends of Windows"),
+    "interpreter": (RUN | {"run": "#!/bin/sh\r\n"}, "dos2unix ./run"),
     "not-executable": ({"Procfile": "web: ./start", "start": "#!/bin/sh"}, r"chmod \+x ./start"),
     "command": ({"Procfile": "web: gunicron -b :$PORT"}, "has no program gunicron"),
     "script": ({"Procfile": "web: python3 gone.py"}, "gone.py is missing"),
@@ -293,6 +293,25 @@ def test_a_first_page_that_fails_and_what_would_be_lost_are_told(attic: Computer
     result = deploy(attic, tmp_path / "half", {"app.py": writes + SERVES.format("os.environ['TITLE']")})
     assert result.exit_code == 0 and "--env TITLE=" in result.stderr
     assert re.search(r"~/notes\.json.*--keep '~'", colla(attic, "why", "half").stderr)
+
+
+def test_a_bot_runs_as_proposed(attic: Computer, tmp_path: Path) -> None:
+    files = {
+        "Procfile": "web: sleep 999",
+        "colla.toml": "raw = true\ninherits_listener = true\nhealth.start_period_s = 300",
+    }
+    result = deploy(attic, tmp_path / "bot", files)
+    assert result.exit_code == 0 and "warning" not in result.stderr
+
+
+def test_status_tells_of_a_crash_that_a_new_start_hides(attic: Computer, tmp_path: Path) -> None:
+    ends = SERVES.format("bytes(signal.alarm(1)) if environ['PATH_INFO'] == '/end' else b''")
+    fetched(deploy(attic, tmp_path / "frail", {"app.py": "import signal\n" + ends}).stdout, "end")
+
+    async def told() -> bool:
+        return "frail runs, but failed" in (await asyncio.to_thread(colla, attic, "status")).stderr
+
+    asyncio.run(eventually(told))
 
 
 def update_fails(computer: Computer, folder: Path, *words: str) -> str:

@@ -309,8 +309,8 @@ FOR_NOW = (
 class Lookout:
     """Looks for what makes it vain to wait for the version in `report`, which was asked for just now."""
 
-    def __init__(self, client: Client, report: ServiceReport) -> None:
-        self._client, self._report = client, report
+    def __init__(self, client: Client, report: ServiceReport, folder: Path | None = None) -> None:
+        self._client, self._report, self._folder = client, report, folder
         self._began_s = self._looked_s = self._hoped_s = time.monotonic()
         self.served = False
 
@@ -357,6 +357,10 @@ class Lookout:
             raise no_room(self._report.specification, [(line.node, line.reason) for line in why.lines])
 
     def _does_not_start(self, failure: FailureReport, why: WhyReport) -> CollaError:
+        if self._folder is not None and self._report.specification.environment == "process":
+            from colla.client.mistakes import examined
+
+            failure = examined(failure, self._folder)
         what = "started, and then failed" if self.served else "does not start"
         older = [version for version in why.serving if version != failure.version]
         goes_on = f"; version {max(older)} goes on" if older else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 from typing import Annotated
@@ -31,12 +32,14 @@ from colla.cli.output import (
     size_text,
 )
 from colla.client.bundle import MAKE_HINT, find_bundle, needs, write_invitation
+from colla.client.client import Client
 from colla.client.types import (
     ChangedAnswer,
     ComputerReport,
     InviteAnswer,
     InviteRequest,
     MemberReport,
+    ServiceReport,
     StatusReport,
     TicketReport,
 )
@@ -46,6 +49,8 @@ from colla.model.errors import CollaError
 INSTALL_LINE = "# Install colla from a checkout of its source: its README says how."
 PRESENCE_WORDS = {"present": "here", "suspected": "silent", "absent": "away"}
 EXPIRY_S_MAX = 366 * 24 * 3600.0
+ASKED_MAX, ASKING_S, LATELY_S = 32, 1.0, 3600.0
+"""`status` asks after so many programs, waits so long for that, and tells of failures of this age."""
 
 MemberArgument = Annotated[str, typer.Argument(help="The member's name, as `colla members` shows it.")]
 ComputerArgument = Annotated[str, typer.Argument(help="The computer's name, as `colla nodes` shows it.")]
@@ -232,6 +237,9 @@ async def status(here: Here, verbose: VerboseOption = False) -> None:
     """Show the group at a glance: computers, services, and what is missing. Exits with 1 if a service is down."""
     async with here.client() as client:
         report = await client.status()
+        report = msgspec.structs.replace(
+            report, warnings=(*report.warnings, *await _failed_lately(client, report))
+        )
     down = [each.name for each in report.services if each.active and not each.locations]
     if here.out.json:
         here.out.answer(report)
@@ -244,6 +252,29 @@ async def status(here: Here, verbose: VerboseOption = False) -> None:
     if down:
         hint = f"`colla why {down[0]}` says why."
         raise CollaError("service_down", f"No copy of {list_text(down)} answers.", hint)
+
+
+async def _failed_lately(client: Client, report: StatusReport) -> list[str]:
+    """A program that is started again after each crash looks well: its owner is told, if the group answers at once."""
+
+    async def ask(service: ServiceReport) -> str:
+        try:
+            why = await asyncio.wait_for(client.why(service.name), ASKING_S)
+        except (TimeoutError, CollaError):
+            return ""  # The glance is most needed while computers do not answer, and it shows those.
+        for one in reversed(why.failures):
+            if one.version == service.version and one.age_s < LATELY_S and not one.local:
+                return f"{service.name} runs, but failed on {one.node} {duration_text(one.age_s)} ago. {one.cause} {one.hint}"
+        return ""
+
+    own = [
+        each
+        for each in report.services
+        if each.owner == report.node.member_name
+        and each.locations
+        and each.specification.environment != "static"
+    ]
+    return list(filter(None, await asyncio.gather(*map(ask, own[:ASKED_MAX]))))
 
 
 def _show_status(here: Here, report: StatusReport, plain: bool) -> None:

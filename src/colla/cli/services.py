@@ -256,7 +256,7 @@ async def _deploy(
             # Unless a time is said, as long as its first start may take.
             wait_s += report.specification.start_s(report.object_bytes) if wait_s == WAIT_S else 0.0
             try:
-                report = await _wait(here, client, report, progress, wait_s, old, watch_s)
+                report = await _wait(here, client, report, progress, wait_s, old, watch_s, plan.path)
             except CollaError as error:
                 if before is None or not old or error.code not in ("does_not_start", "no_room"):
                     raise
@@ -345,6 +345,7 @@ async def _wait(
     wait_s: float,
     old: set[str],
     watch_s: float = 0.0,
+    folder: Path | None = None,
 ) -> ServiceReport:
     """Wait for the replicas; say what is missing when fewer than wanted can run."""
 
@@ -356,7 +357,7 @@ async def _wait(
         progress.update(f"{report.name}: {running} of {copies_text(wanted)} answering")
 
     show(0)
-    lookout = Lookout(client, report)
+    lookout = Lookout(client, report, folder)
     found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old, lookout)
     running = sum(each.replica not in old for each in found.locations)
     if running == 0:

@@ -238,7 +238,8 @@ ENDINGS: Final = (
     Kind(
         r"nothing listens",
         "It runs, but opened no port in time.",
-        "Let it listen on $PORT. If it is only slow, begin colla.toml with: health.start_period_s = {more_s}",
+        "Let it listen on $PORT. If it is only slow, begin colla.toml with: health.start_period_s = {more_s}"
+        "; if it serves nothing, as a bot, with the two lines: raw = true and inherits_listener = true",
     ),
     Kind(
         r"not ready within",
@@ -268,6 +269,9 @@ ERROR: Final = re.compile(r"(Error|Exception)\b.*:|\b(?i:fatal|panic|error)\b")
 NOISE: Final = re.compile(
     r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to boot|\(pid)|Shutting down"
 )
+OF_NOTHING: Final = re.compile(r"\bundefined\b|NoneType|\bnil\b")
+READS: Final = re.compile(rf"(?:process\.env\.|(?:process\.env\[|getenv\(|environ\.get\()[\"']){VARIABLE}")
+GIVEN: Final = ("PORT", "HOST", "HOME", "PATH", "TMPDIR")
 COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -292,7 +296,14 @@ def cause_of(ending: str, written: Sequence[str], specification: Specification) 
     if not lines:
         return Cause("It wrote nothing.", "Run its command by yourself, or let it say why it ends.", ())
     last = end - 1 if error is None else error
-    return Cause(f"It says: {lines[last].strip()}", hint, _last(lines[: last + 4]))
+    shown = _last(lines[: last + 4])
+    if OF_NOTHING.search(lines[last]):
+        # Most languages give nothing for a variable that is not set, and fail where that is used: they quote that line.
+        for name in READS.findall(" ".join(lines[max(0, last - 1) : last])):
+            if name not in (*GIVEN, *specification.env, *specification.secrets):
+                text = f"It fails where it reads the variable {name}, which it was not deployed with."
+                return Cause(text, SET.format(name, name=specification.name), shown)
+    return Cause(f"It says: {lines[last].strip().rstrip('.')}.", hint, shown)
 
 
 def _last(lines: list[str]) -> tuple[str, ...]:

@@ -493,7 +493,10 @@ def _read_settings(folder: Path) -> FolderSettings:
     except OSError as error:
         raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise CollaError("bad_colla_toml", f"{path} is not right: {error}.", "Correct that line.") from None
+        from colla.client.mistakes import how_to_write
+
+        hint = how_to_write(str(error), FolderSettings)
+        raise CollaError("bad_colla_toml", f"{path} is not right: {error}.", hint) from None
 
 
 def _secrets_of(settings: FolderSettings, environment: str) -> tuple[str, ...]:
@@ -625,6 +628,12 @@ def _not_recognised(path: Path, content: Content, environment: str) -> CollaErro
         if f"{name}/index.html" in content.second:
             hint = f"Deploy that folder: colla deploy {shlex.quote(str(path / name))}"
             return CollaError("not_recognised", f"{path} has its index.html in {name}/.", hint)
+    if pages := tuple(name for name in sorted(content.top) if name.lower().endswith((".html", ".htm"))):
+        return CollaError(
+            "not_recognised",
+            f"{path} has {_some(pages)}, but no index.html.",
+            "Rename its first page to index.html, or say --environment static; a program needs --command '…'.",
+        )
     return CollaError(
         "not_recognised",
         f"{path} has no index.html, Procfile or Dockerfile, and no program in Python, Node.js or PHP that is known to serve.",

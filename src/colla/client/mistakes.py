@@ -1,0 +1,108 @@
+"""What the deployer's own files show of a failure: why one cannot be executed, and how a line of colla.toml is written."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import inspect
+
+from colla.client.causes import NAME
+from colla.client.types import FailureReport
+
+HEAD_BYTES: Final = 256
+NOT_EXECUTED: Final = re.compile(
+    rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME}: (?:No such file|not found|Exec format|cannot execute)"
+)
+PROCESSORS: Final = {3: "32-bit x86", 40: "32-bit ARM", 62: "x86_64", 183: "aarch64 (ARM)", 243: "RISC-V"}
+"""By `e_machine` of ELF."""
+SYSTEMS: Final = {b"MZ": "Windows", b"\xcf\xfa\xed\xfe": "macOS"}
+LINES: Final = {
+    "replicas = 2": ("replicas", "copies", "instances"),
+    "limits.memory_bytes = 536870912  # 512 MiB": ("memory_bytes", "memory", "ram"),
+    'health.path = "/up"': ("health", "healthcheck"),
+    'keeps.data = ["/data"]': ("keeps", "keep", "volumes"),
+    'command = "python3 app.py"': ("command", "cmd", "start", "run"),
+    'env.NAME = "value"': ("env",),
+}
+"""Lines of colla.toml, and the words by which options and other tools lead people to try them."""
+VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"…"', "array": '["…"]'}
+
+
+def examined(failure: FailureReport, folder: Path) -> FailureReport:
+    """The same with the one cause, where a file of `folder` could not be executed and its first bytes say why."""
+    said = "\n".join((failure.ending, *failure.lines[-1:]))
+    if not (found := NOT_EXECUTED.search(said)) or "/" not in found[1]:
+        return failure
+    name = found[1].replace("/app/", "./", 1) if found[1].startswith("/app/") else found[1]
+    # The name is another computer's word.
+    if name.startswith(("/", "-")) or ".." in name:
+        return failure
+    try:
+        if not (folder / name).is_file():
+            return failure
+        with (folder / name).open("rb") as stream:
+            head = stream.read(HEAD_BYTES)
+    except OSError:
+        return failure
+    if known := _shown_by(head, name, failure.node, "Exec format" in said):
+        return msgspec.structs.replace(failure, cause=known[0], hint=known[1])
+    return failure
+
+
+def _shown_by(head: bytes, name: str, node: str, foreign: bool) -> tuple[str, str] | None:
+    if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
+        return (
+            f"{name} has the line ends of Windows.",
+            f"Save it with LF, or run in its folder: dos2unix {name}",
+        )
+    if not foreign:
+        if named := re.match(rf"#! *{NAME}", head.decode("ascii", "replace")):
+            return f"{name} asks for {named[1]}, which {node} does not give it.", "Correct its first line."
+        return None
+    made_for = next((system for magic, system in SYSTEMS.items() if head.startswith(magic)), None)
+    if head.startswith(b"\x7fELF"):
+        made_for = PROCESSORS.get(int.from_bytes(head[18:20], "little"))
+    if made_for:
+        return (
+            f"{name} is made for {made_for}, and {node} has another kind of processor or system.",
+            f"Build or fetch it for what `uname -sm` says on {node}, or name other computers with --runs-on.",
+        )
+    if b"\0" not in head and not head.startswith(b"#!"):
+        return f"{name} does not say what runs it.", "Give it a first line such as: #!/bin/sh"
+    return None
+
+
+def how_to_write(error: str, settings: type) -> str:
+    """The next step, from what msgspec says of a TOML file that is no `settings`."""
+    at = re.search(r"at `\$\.([\w.]+)`", error)
+    unknown = re.search(r"unknown field `(.*?)`", error)
+    path = at[1].split(".") if at else []
+    expected = re.match(r"Expected `(\w+)[^`]*`, got", error)
+    word = unknown[1] if unknown else path[-1] if expected and path else ""
+    for line, words in LINES.items():
+        if word in words and (unknown or line.startswith(".".join(path))):
+            return f"Write it like this, above any [section]: {line}"
+    if unknown:
+        keys = _keys(inspect.type_info(settings))
+        tried = ".".join([*path, word])
+        near = [key for key in keys if key.split(".")[-1] == word] or difflib.get_close_matches(
+            tried, keys, 1, 0.8
+        )
+        if near:
+            return f"Did you mean `{near[0]}`? Write it so, above any [section]."
+        beside = (key.split(".")[-1] for key in keys if key.split(".")[:-1] == path)
+        return f"Take it out. There may stand: {', '.join(beside)}."
+    if expected and path:
+        return f"Write it like this: {word} = {VALUES.get(expected[1], '{ NAME = … }')}"
+    return 'Correct that line: each is KEY = VALUE, with text in "quotes".'
+
+
+def _keys(kind: inspect.Type) -> list[str]:
+    if isinstance(kind, inspect.UnionType):
+        return [key for each in kind.types for key in _keys(each)]
+    fields = kind.fields if isinstance(kind, inspect.StructType) else ()
+    return [one.name for one in fields] + [f"{one.name}.{key}" for one in fields for key in _keys(one.type)]
