@@ -142,7 +142,7 @@ class Stance:
     next_cut_s: float = 0.0
 
 
-class Host(Station, Protocol):
+class SeatedComputer(Station, Protocol):
     """What seats need of their computer."""
 
     name: str
@@ -168,7 +168,7 @@ class Host(Station, Protocol):
 class Seats:
     """See the module's docstring."""
 
-    def __init__(self, computer: Host, find: Callable[[NodeId], Host | None]) -> None:
+    def __init__(self, computer: SeatedComputer, find: Callable[[NodeId], SeatedComputer | None]) -> None:
         self.computer = computer
         self.find = find
         self.rng = computer.world.random(f"seats/{computer.name}")

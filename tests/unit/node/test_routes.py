@@ -23,6 +23,7 @@ WRITES_NO_RECORD = (
     "page/",
     "room",
     "/secret-values",
+    "/data/export",
     "subscribers/",
     "transfers/",
     "/exec",
