@@ -347,26 +347,34 @@ class Play:
         peace_s = self.stage.now_s
         for name, clients in self.stage.clients.items():
             self._settle_data(name, clients)
-        self.consistent_s = self.stage.now_s - peace_s
-        if self.scenario.data_only:
-            return
-        within_s = self.scenario.consistent_within_s
-        took_s = settle(self.group, within_s, self.checks, self.scenario.stays_s)
-        self.group.until(lambda: not self.unlike(), within_s, "(e) all hold the same records, and belong")
-        self.consistent_s += took_s
+        took_s = self.stage.now_s - peace_s
+        if not self.scenario.data_only:
+            within_s = self.scenario.consistent_within_s
+            took_s += settle(self.group, within_s, self.checks, self.scenario.stays_s)
+            self.group.until(lambda: not self.unlike(), within_s, "(e) all hold the same records, and belong")
+        self.consistent_s = took_s
 
     def _settle_data(self, name: str, clients: Clients) -> None:
         """The owner wants the service to run. Only where a disk was lost may it wait for a person to take over."""
         stage = self.stage
         self.group.until(stage.restart_stopped, PEACE_WITHIN_S, "those that were stopping are back")
-        held = [one.core.catalogue.service(clients.service) for one in self.group.up()]
-        if any(service is not None and not service.active for service in held):
-            clients.settled(PERSON_COMES_S)
-            stage.perform(Activate(at_s=0.0, service=name))
+        activated = self._activate(name, clients)
         if clients.disk_lost and clients.settled(PERSON_COMES_S) is None and not clients.holders():
             heir = max(self.group.up(), key=lambda one: one.seats.kept(clients.service).position)
             stage.perform(TakeOver(at_s=0.0, service=name, to=heir.name))
+        if not activated:
+            # A computer that has just woken may have had the deactivation before it.
+            self._activate(name, clients)
         clients.settle()
+
+    def _activate(self, name: str, clients: Clients) -> bool:
+        """Whether anybody took it for inactive."""
+        held = [one.core.catalogue.service(clients.service) for one in self.group.up()]
+        if all(service is None or service.active for service in held):
+            return False
+        clients.settled(PERSON_COMES_S)
+        self.stage.perform(Activate(at_s=0.0, service=name))
+        return True
 
     def form(self) -> None:
         """All meet, the first services are deployed; then everybody gives what they give."""
