@@ -229,18 +229,18 @@ class Composer:
         )
 
 
-def compose(seed: int) -> Scenario:
+def scenario_of(seed: int) -> Scenario:
     """The random scenario of a seed."""
     return Composer(seed).compose()
 
 
 def run_seed(case: Seed) -> Outcome:
     """Run one."""
-    return _play(Play(compose(case.seed), case.seed), case)
+    return _play(Play(scenario_of(case.seed), case.seed), case)
 
 
 def _play(play: Play, case: Seed) -> Outcome:
-    play.scenario, play.group.replay = compose(case.seed), f"{RUN} {case.seed}.toml"
+    play.scenario, play.group.replay = scenario_of(case.seed), f"{RUN} {case.seed}.toml"
     return replace(play_out(play), seed=case.seed)
 
 
@@ -348,7 +348,7 @@ async def data(here: Here, options: Options, count: Count = 200, out: Out = Path
     Each seed composes up to half a minute of faults for two to five computers. No confirmed note may be lost, and after peace
     there must be one pen and equal seats within a minute. Called again, it goes on where it stopped.
     """
-    await hunt(here, options, count, out, Hunt("data", compose, fork_seed, summary))
+    await hunt(here, options, count, out, Hunt("data", scenario_of, fork_seed, summary))
 
 
 async def failover(

@@ -18,7 +18,7 @@ from colla.sim import scenario_acts as acts
 from colla.sim.scenario import read_scenario, run_scenario, write_scenario
 from colla.sim.seats import Habit
 from lab.chaos import Seed
-from lab.data import Death, compose, failover_s, fork_seed, run_seed
+from lab.data import Death, failover_s, fork_seed, run_seed, scenario_of
 
 both = pytest.mark.parametrize("writes", ["consistent", "available"])
 LONG = pytest.mark.slow
@@ -392,4 +392,4 @@ def test_random_faults(number: int) -> None:
 def test_a_seed_of_the_hunt_goes_the_same_way_again_from_its_file() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         _, hunted = pool.map(fork_seed, (Seed(6), Seed(7)))
-    assert hunted.trace == run_scenario(read_scenario(write_scenario(compose(7))), 1).trace
+    assert hunted.trace == run_scenario(read_scenario(write_scenario(scenario_of(7))), 1).trace

@@ -41,7 +41,7 @@ def test_what_is_as_usual_is_not_written() -> None:
 
 
 def test_all_kinds_are_composed() -> None:
-    kinds = {act.kind for seed in range(400) for act in compose(seed).acts + data.compose(seed).acts}
+    kinds = {act.kind for seed in range(400) for act in compose(seed).acts + data.scenario_of(seed).acts}
     # Starting is what the end of other acts does; a person who starts a computer is one of those.
     assert {str(kind.__struct_config__.tag) for kind in KINDS} - kinds == {"start"}
 
