@@ -661,6 +661,7 @@ RECHECK_S = 0.3
 """How often a slow answer is weighed against what the node knows by now."""
 SUCCESSOR_LOOK_S = 0.05
 """How often a request without a replica looks whether the node has heard of one."""
+LOOKS_PER_S_MAX = 300
 ASK_AGAIN_S = 0.5
 """Before such a request asks the group again, or a replica that took no connection."""
 SENT_MAX = 3
@@ -715,6 +716,15 @@ class Courier:
         self.pool = ConnectionPool(tunnels)
         self.health = health
         self.patience = patience or Patience()
+        self._pausing = 0
+
+    async def pause(self) -> None:
+        """Until a request without a replica looks again: later where many do, lest the looking keep the node from hearing of one."""
+        self._pausing += 1
+        try:
+            await asyncio.sleep(min(ASK_AGAIN_S, max(SUCCESSOR_LOOK_S, self._pausing / LOOKS_PER_S_MAX)))
+        finally:
+            self._pausing -= 1
 
     async def carry(self, parcel: Parcel, located: Located, visitor: Visitor = ANYBODY) -> Attempt:
         """The winning attempt, `WHOLE` or `STREAMING`; its owner must call `end` when done with it.
@@ -1006,7 +1016,7 @@ class _Stay(_Trip):
                     self._closed_at[location.replica] = self._loop.time()
             if self._loop.time() >= self._deadline or sum(one.sent for one in self._attempts) >= SENT_MAX:
                 raise self._undelivered("all_failed")
-            await asyncio.sleep(SUCCESSOR_LOOK_S)
+            await self._courier.pause()
             self._look_again()
 
     def _choose(self) -> ReplicaLocation | None:
