@@ -1,6 +1,6 @@
 """The demo's client: a process of its own that asks services through a gateway, whatever happens.
 
-Run as `python -m colla.cli.demo.asker PLAN`, where PLAN is a JSON file (`Plan`). Each service is asked every `interval_s`,
+Run as `python -m colla.cli.demo.asker PLAN`, where PLAN is a JSON file (`Plan`). Each service is asked at a fixed pace,
 whether or not earlier requests were answered, so that a stall is seen in its full length. Each finished request is one
 line of JSON in the plan's log file. A request counts as answered when the status is 200 and the body is the right one.
 """
@@ -29,6 +29,8 @@ class Target(msgspec.Struct, frozen=True):
 
     service: str
     paths: tuple[tuple[str, str], ...]
+    every: int = 1
+    """It is asked in one of so many intervals."""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -87,7 +89,7 @@ async def ask_always(plan: Plan, log: IO[bytes], ending: asyncio.Event) -> None:
         began_s, number = time.monotonic(), 0
         while not ending.is_set():
             for target in plan.targets:
-                if len(open_requests) < OPEN_MAX:
+                if len(open_requests) < OPEN_MAX and number % target.every == 0:
                     running = asyncio.create_task(one(target, number))
                     open_requests[running] = None
                     running.add_done_callback(lambda done: open_requests.pop(done, None))

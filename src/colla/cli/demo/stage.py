@@ -89,6 +89,7 @@ class Handler(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     address = os.environ.get("HOST", "127.0.0.1"), int(os.environ["PORT"])
+    ThreadingHTTPServer.request_queue_size = 128
     ThreadingHTTPServer(address, Handler).serve_forever()
 '''
 
@@ -151,6 +152,8 @@ def site_paths(folder: Path) -> dict[str, Path]:
 
 GROUP = "demo"
 REPLICAS = 3
+APP_EVERY = 5
+"""Requests for a program wait for its successor, and then come all at once: to six nodes that share one computer."""
 FOUNDER, LAPTOP = "ana-nas", "ana-laptop"
 COMPUTERS = {
     FOUNDER: "ana",
@@ -272,7 +275,7 @@ class Stage:
         pages = tuple((path, body_digest(file.read_bytes())) for path, file in paths.items())
         plan = Plan(
             self.gateway,
-            (Target(SITE, pages), Target(APP, (("/", ""),))),
+            (Target(SITE, pages), Target(APP, (("/", ""),), APP_EVERY)),
             str(self.root / "requests.jsonl"),
         )
         path = self.root / "asker.json"
