@@ -170,7 +170,8 @@ class PartitionWatch:
             self.ran += 1
         elif report.skipped and not ("nat" in report.keywords and why_no_routers()):
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-            self.skipped.append(f"{report.nodeid}: {reason}")
+            if not reason.endswith("slow: run it with --run-long"):  # Nobody asked for that one.
+                self.skipped.append(f"{report.nodeid}: {reason}")
 
     @property
     def complaint(self) -> str:
