@@ -181,3 +181,22 @@ def test_what_grows_in_a_scratch_folder_is_noticed_but_not_caches_or_what_passes
     assert after("home/.flows/lib/flow.json") == "~"
     (tmp_path / "home/notes.txt").unlink()
     assert after("tmp/d") == "~/.flows"
+
+
+def test_a_write_by_one_name_in_the_middle_of_a_pass_reaches_the_names_before_it(captured, monkeypatch):
+    first, second, capture = captured.data / "a", captured.data / "b", captured.capture
+    first.touch()
+    second.hardlink_to(first)
+    while not capture.cut():
+        pass
+    first.write_bytes(b"old")
+
+    def meanwhile():
+        if first.read_bytes() == b"old":
+            second.write_bytes(b"newer")
+        capture.tend()
+
+    monkeypatch.setattr(capture, "_tend_if_due", meanwhile)
+    while not capture.cut():
+        pass
+    assert captured.node.contents == {b"data/a": b"newer", b"data/b": b"newer"}

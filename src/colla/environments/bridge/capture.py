@@ -293,18 +293,23 @@ class Capture:
         self._notice()  # What was closed meanwhile.
 
     def _pass(self) -> None:
-        """Look once at all that was touched, folders before what they hold."""
+        """Look at all that was touched, folders before what they hold."""
         due, self._touched = dict.fromkeys(self._too_much, WRITTEN) | self._touched, {}
         self._too_much = set()
-        order = sorted(due)
+        order, seen = sorted(due), set()
         while order:
-            path = heapq.heappop(order)
-            much = max(due[path], self._touched.pop(path, 0))
+            seen.add(path := heapq.heappop(order))
+            lately = self._touched.pop(path, 0)
+            much = due[path] = max(due[path], lately)
             if self._pause is not None and time.monotonic() > self._pause.until:
                 self._touch(path, much)
                 continue
             for other, more in self._look_at(path, much):
-                if other not in due:
+                # Another name of the same file may have been looked at before this write, or less closely.
+                if other in seen and lately:
+                    self._touch(other, more)
+                elif other not in due or (other in seen and more > due[other]):
+                    seen.discard(other)
                     heapq.heappush(order, other)
                 due[other] = max(more, due.get(other, 0))
             self._tend_if_due()
