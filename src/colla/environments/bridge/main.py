@@ -160,7 +160,7 @@ class Bridge:
 
     def find_target(self) -> bool:
         """Whether the program listens where it was told to. Until then a port of its own will do."""
-        found, final = self.finder.look(lambda: list(descendants()))
+        found, final = self.finder.look(descendants)
         if found is not None and found != self.target:
             self.target = found
             self.listener.setblocking(False)
@@ -625,7 +625,7 @@ class Keeping:
         self.abandon(f"it wrote {found[1]} into the folders that it keeps")
 
     def pids(self) -> list[int]:
-        return list(descendants())
+        return descendants()
 
     def freeze(self, until: float) -> bool:
         self.has_turn = self.bridge.freezer.turn.acquire(timeout=max(0.0, until - time.monotonic()))
@@ -936,23 +936,22 @@ OURS: list[Callable[[], int]] = []
 """Tell children that are not the program's: the follower."""
 
 
-def descendants() -> dict[int, str]:
-    """Every process below this one but `OURS`, with the letter of its state, from /proc; empty where there is none."""
-    known: dict[int, tuple[str, int]] = {}
+def descendants() -> list[int]:
+    """Every process below this one but `OURS`, from /proc; empty where there is none."""
+    parents: dict[int, int] = {}
     with contextlib.suppress(OSError):
         for name in os.listdir("/proc"):
             if name.isdigit():
                 with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
-                    state, parent = file.read().rpartition(b")")[2].split()[:2]
-                    known[int(name)] = state.decode(), int(parent)
+                    parents[int(name)] = int(file.read().rpartition(b")")[2].split()[1])
     for ours in OURS:
-        known.pop(ours(), None)
-    below: dict[int, str] = {}
+        parents.pop(ours(), None)
+    below: list[int] = []
     frontier = [os.getpid()]
     while frontier:
         above = frontier.pop()
-        children = {pid: state for pid, (state, parent) in known.items() if parent == above}
-        below |= children
+        children = [pid for pid, parent in parents.items() if parent == above]
+        below += children
         frontier += children
     return below
 
