@@ -689,7 +689,11 @@ class Executor:
         """Why a replica that waits for the pen has to wait on; empty: it is launched."""
         own = self._running.table.of(service)
         if own is not None and own.stage is Stage.AWAITING and (not why or why != own.detail):
-            self._running.await_pen(own, why)
+            if not why:
+                # The pen may come in the very step in which the owner says no, and before this has heard of that.
+                self._running.enforce(now)
+            if own.stage is Stage.AWAITING and self._running.table.of(service) is own:
+                self._running.await_pen(own, why)
             self._flush(now)
 
     # What it hears.
