@@ -389,6 +389,19 @@ def test_random_faults(number: int) -> None:
     assert outcome.notes
 
 
+@pytest.mark.parametrize(
+    "number",
+    [
+        pytest.param(18603, id="an answer outlives its program, and another computer writes meanwhile"),
+        pytest.param(14118, id="an answer outlives its program, and its seat is damaged meanwhile"),
+        pytest.param(21334, id="the owner pauses in the moment in which the pen lets a program start"),
+    ],
+)
+def test_what_the_hunt_found(number: int) -> None:
+    outcome = run_seed(Seed(number))
+    assert not outcome.failed, outcome.report
+
+
 def test_a_seed_of_the_hunt_goes_the_same_way_again_from_its_file() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         _, hunted = pool.map(fork_seed, (Seed(6), Seed(7)))

@@ -346,6 +346,9 @@ class Keeper:
         if asking.grant is not None and (
             program not in LAUNCHED or (runs and asking.continues(asking.grant))
         ):
+            if not asking.continues(asking.grant):
+                # Answers of a program that has ended may still wait, for numbers that will mean other writes now.
+                self._set_door(replace(self.door, lost=True))
             asking.take(asking.grant, now)
         elif asking.grant is not None:
             self.lose(OUTDONE, now)
