@@ -240,7 +240,7 @@ class NodeTunnels:
     async def _connect(self, header: TunnelHeader, port: Port | None) -> ByteStream:
         """Every connection to a program is made here, from near and far."""
         if why := self._data.closed(header.service, header.replica):
-            raise TunnelError("refused", why)
+            raise TunnelError("endpoint_refused", why)
         return held(
             self._data, header.service, header.replica, await _connect_port(self._endpoint_of, header, port)
         )
