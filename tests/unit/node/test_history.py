@@ -7,11 +7,14 @@ import io
 import os
 import subprocess
 import tarfile
+import tracemalloc
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
+import zstandard
 from msgspec.structs import replace
 
 from colla.core.contract.roles import Role
@@ -31,7 +34,7 @@ from colla.environments.bridge.changes import (
 )
 from colla.model.errors import CollaError
 from colla.model.keeping import NOWHERE, SeatStatus
-from colla.model.service import RunsOn, Service, SignedSpecification
+from colla.model.service import RunsOn, SealedSecret, Service, SignedSpecification
 from colla.node.history import packs
 from colla.node.history.archive import SECRETS, Archive, write_archive
 from colla.node.history.cuts import DAY_S, HOUR_S, WEEK_S, Cut, Note, surplus
@@ -137,6 +140,35 @@ async def test_a_liars_index_is_refused(pack, store, lie):
     index.entries[1].blocks[0] = replace(index.entries[1].blocks[0], **lie)
     with pytest.raises(CollaError, match="cannot be used"):
         await whole(packs.Unpacking(packs.decode_index(packs.encode_index(index)), store).tree())
+
+
+def of_blocks(count: int) -> packs.Index:
+    blocks = dict.fromkeys(range(count), packs.Block(bytes(packs.HASH_BYTES), 0, 0, 0, 1))
+    return packs.Index((packs.Pack(bytes(32), 1, bytes(32)),), (packs.Listed(b"", blocks),))
+
+
+@pytest.mark.parametrize("many", ["blocks", "entries", "secrets"])
+def test_a_liars_index_is_refused_before_it_takes_many_times_its_length(many):
+    if many == "blocks":
+        index = of_blocks(400_000)
+    elif many == "entries":
+        index = packs.Index(entries=(packs.Listed(b"", {}),) * 1_000_000)
+    else:
+        index = packs.Index(secrets=(SealedSecret("A", b"", (), b"", 0, b"", (b"ab",) * 2_000_000),))
+    plain = msgspec.msgpack.encode(index)
+    packed = zstandard.compress(plain)
+    tracemalloc.start()
+    try:
+        with pytest.raises(CollaError, match="cannot be used"):
+            packs.decode_index(packed)
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(plain)
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_service_that_may_keep_more_may_have_a_longer_index():
+    index = of_blocks(400_000)
+    assert packs.decode_index(packs.encode_index(index), 400_000 * BLOCK_BYTES) == index
 
 
 async def test_an_export_is_read_by_tar_and_comes_back_as_it_was(tmp_path):

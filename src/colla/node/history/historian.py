@@ -21,7 +21,7 @@ from colla.client.types import BIN_DAYS, ApiError
 from colla.core.contract.effects import Notice
 from colla.core.contract.events import Event, ObjectStored
 from colla.core.node import Core
-from colla.core.objects.names import Named
+from colla.core.objects.names import Named, service_of
 from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
 from colla.core.services.catalogue import may_change
 from colla.core.services.keeping.requests import DescribeData
@@ -256,7 +256,9 @@ class Historian:
             packed += piece
             if len(packed) > packs.INDEX_BYTES_MAX:
                 raise unsound("their index is too long")
-        return await asyncio.to_thread(packs.decode_index, bytes(packed))
+        service = self._core().catalogue.service(service_of(cut.named.path) or ServiceId(b""))
+        keeps = service.specification.keeps if service else None
+        return await asyncio.to_thread(packs.decode_index, bytes(packed), keeps.bytes_max if keeps else 0)
 
     async def _tree(self, service: ServiceId, state: str) -> AsyncIterator[Change]:
         cut = next((one for one in self.cuts(service) if one.name == state), None)

@@ -28,7 +28,7 @@ from colla.model.ids import KEY, ObjectId, digest
 from colla.model.keeping import Count
 from colla.model.manifest import Chunk, FileManifest
 from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
-from colla.model.service import SECRETS_MAX, SealedSecret
+from colla.model.service import SECRETS_MAX, Keeps, SealedSecret
 from colla.node.durable_files import disk_errors
 from colla.node.history.trees import Portion, Tree, portions, unsound
 from colla.node.object_store import ObjectStore
@@ -40,6 +40,9 @@ SMALL_BYTES: Final = 1 << 20
 SMALL_MAX: Final = 24
 """More small packs than these are made into one."""
 INDEX_BYTES_MAX: Final = 256 << 20
+LISTED_BLOCK_BYTES_MAX: Final = 56
+SECRETS_BYTES_MAX: Final = SECRETS_MAX * (80 << 10)
+"""What one block, and all secrets, take of an honest index at most."""
 CHUNKS_REMEMBERED: Final = 32
 """While reading: a file that changed often has its blocks in many packs by turns."""
 HASH_BYTES: Final = 20
@@ -73,9 +76,21 @@ class Listed(msgspec.Struct, frozen=True, array_like=True):
 class Index(msgspec.Struct, frozen=True):
     """One state. `secrets` are those of its time, sealed as in their records: for the owner's computers, not for all who read this."""
 
-    packs: Annotated[tuple[Pack, ...], Meta(max_length=NEEDS_MAX)] = ()
-    entries: Annotated[tuple[Listed, ...], Meta(max_length=changes.ENTRIES_MAX)] = ()
-    secrets: Annotated[tuple[SealedSecret, ...], Meta(max_length=SECRETS_MAX)] = ()
+    packs: tuple[Pack, ...] = ()
+    entries: tuple[Listed, ...] = ()
+    secrets: tuple[SealedSecret, ...] = ()
+
+
+class _Outline(msgspec.Struct, frozen=True):
+    """An `Index` as it is read first: blocks and secrets take many times their length once they are decoded."""
+
+    packs: Annotated[tuple[Pack, ...], Meta(max_length=NEEDS_MAX)]
+    entries: Annotated[tuple[tuple[bytes, msgspec.Raw], ...], Meta(max_length=changes.ENTRIES_MAX)]
+    secrets: msgspec.Raw
+
+
+_BLOCKS = msgspec.msgpack.Decoder(dict[Count, Block])
+_SECRETS = msgspec.msgpack.Decoder(Annotated[tuple[SealedSecret, ...], Meta(max_length=SECRETS_MAX)])
 
 
 def encode_index(index: Index) -> bytes:
@@ -86,10 +101,17 @@ def encode_index(index: Index) -> bytes:
     return zstandard.compress(plain)
 
 
-def decode_index(packed: bytes) -> Index:
-    """Raises `CollaError("bad_data")`."""
+def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
+    """Of a service that may keep so much; never less than is usual, since it may once have. Raises `CollaError("bad_data")`."""
     try:
-        index = msgspec.msgpack.decode(_expanded(packed, INDEX_BYTES_MAX), type=Index)
+        outline = msgspec.msgpack.decode(_expanded(packed, INDEX_BYTES_MAX), type=_Outline)
+        blocks_max = len(outline.entries) + max(kept_bytes_max, Keeps().bytes_max) // BLOCK_BYTES
+        if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
+            raise unsound("they are more than `bytes_max` in [keeps] allows")
+        if len(outline.secrets) > SECRETS_BYTES_MAX:
+            raise unsound("their secrets are too long")
+        entries = tuple(Listed(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
+        index = Index(outline.packs, entries, _SECRETS.decode(outline.secrets))
     except (zstandard.ZstdError, *UNDECODABLE) as error:
         raise unsound(f"their index is malformed ({error})") from None
     if any(block.pack >= len(index.packs) for block in _blocks(index)):
