@@ -134,7 +134,9 @@ async def test_small_packs_do_not_pile_up(pack, monkeypatch):
     assert counts == [1, 2, 3, 1, 2]
 
 
-@pytest.mark.parametrize("lie", [{"pack": 1}, {"offset": 99}, {"place": 2**40}, {"hash": b"other"}])
+@pytest.mark.parametrize(
+    "lie", [{"pack": 1}, {"offset": 99}, {"place": 2**40}, {"hash": bytes(packs.HASH_BYTES)}]
+)
 async def test_a_liars_index_is_refused(pack, store, lie):
     index = await pack([TOP, *file(ODD, b"text")])
     index.entries[1].blocks[0] = replace(index.entries[1].blocks[0], **lie)
