@@ -53,9 +53,6 @@ NOTHING_EXECUTED: Final = "static"
 """The kind of environment of which no program could read a secret."""
 ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
 """The words in which people say who may run a service."""
-VOTERS_FOR_CONSISTENT: Final = 3
-"""With fewer, a consistent service would wait for a person whenever its first computer is off."""
-
 ROOM_ASKED_MAX: Final = 32
 """With more computers than these, nobody is told beforehand that none has room."""
 

@@ -35,7 +35,7 @@ from colla.environments.bridge.changes import Change, Condition, Malformed
 from colla.environments.runtime import remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short
-from colla.model.keeping import NOWHERE, Branch, Door, Position
+from colla.model.keeping import NOWHERE, Door, Position
 from colla.node.chores import Chores
 from colla.node.data import copying, wire
 from colla.node.data.following import Following, at_the_door
@@ -64,12 +64,12 @@ Asked = FenceSeat | FetchState | FollowPen | HoldPen | PutAside | DropSeat
 
 
 class Snapshot:
-    """One state, which stays as it is. `changed` is equal for equal contents, on every seat."""
+    """One state, which stays as it is."""
 
     def __init__(self, seat: Seat, version: Version) -> None:
         self._seat, self._store, self._version = seat, seat.store, version
         self.position = version.position
-        self.size_bytes, self.changed = version.tally.size_bytes, version.tally.digest
+        self.size_bytes = version.tally.size_bytes
 
     async def changes(self) -> AsyncIterator[Change]:
         """What makes it from nothing: by their paths, each file followed by its pages but those of zeros. Raises `CollaError`."""
@@ -331,10 +331,6 @@ class Data:
             async with self._turns[service]:
                 await seat.open(make=False)
         return seat
-
-    async def branches(self, service: ServiceId) -> tuple[Branch, ...]:
-        """Those on this disk, the oldest first."""
-        return tuple(branch for branch, _ in (await self._opened(service)).branches)
 
     async def drop_branch(self, service: ServiceId, name: str) -> None:
         """Raises `CollaError("no_such_branch")`."""

@@ -340,9 +340,10 @@ async def test_a_snapshot_stays_and_can_replace_the_state(group: Group) -> None:
     with pytest.raises(CollaError):
         await a.data.replace(SERVICE, bad(), "no")
     assert not a.requests
+    digest = b.seat.head.tally.digest
     async with b.data.snapshot(SERVICE) as snapshot:
         await program.commit(Gone(b"photo"), *file(b"mistake", b"oh"))
-        await eventually(lambda: b.seat.warm.position.number == 2 and not b.seat.having(snapshot.changed))
+        await eventually(lambda: b.seat.warm.position.number == 2 and not b.seat.having(digest))
         await b.seat.collect()
         assert applied({}, [one async for one in snapshot.changes()]) == before
         program.die()
