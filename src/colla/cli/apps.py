@@ -21,8 +21,10 @@ from colla.cli.command import (
 from colla.cli.output import count_text, list_text, parse_pairs, parse_size, size_text
 from colla.cli.secret import read_values
 from colla.cli.services import (
+    DomainOption,
     InternetOption,
     MemoryOption,
+    PublicOption,
     RunsOnOption,
     SecretsOption,
     WritesOption,
@@ -118,12 +120,8 @@ async def install(
     internet: InternetOption = None,
     who: RunsOnOption = None,
     writes: WritesOption = "",
-    public: Annotated[
-        bool | None, typer.Option("--public/--private", help="Contributed gateways may show it to everybody.")
-    ] = None,
-    domain: Annotated[
-        list[str] | None, typer.Option("--domain", help="A domain it answers to; repeat it.")
-    ] = None,
+    public: PublicOption = None,
+    domain: DomainOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,

@@ -114,6 +114,12 @@ InternetOption = Annotated[
         "--internet/--no-internet", help="It reaches the Internet, and runs only where owners allow that."
     ),
 ]
+PublicOption = Annotated[
+    bool | None, typer.Option("--public/--private", help="Contributed gateways may show it to everybody.")
+]
+DomainOption = Annotated[
+    list[str] | None, typer.Option("--domain", help="A domain it answers to; repeat it.")
+]
 WatchOption = Annotated[
     float,
     typer.Option(
@@ -145,12 +151,8 @@ async def deploy(
     inactive: Annotated[
         bool, typer.Option("--inactive", help="Create or change it, but do not activate it.")
     ] = False,
-    public: Annotated[
-        bool | None, typer.Option("--public/--private", help="Contributed gateways may show it to everybody.")
-    ] = None,
-    domain: Annotated[
-        list[str] | None, typer.Option("--domain", help="A domain it answers to; repeat it.")
-    ] = None,
+    public: PublicOption = None,
+    domain: DomainOption = None,
     health: Annotated[
         str | None, typer.Option("--health", help="A path that answers when the program is well.")
     ] = None,
