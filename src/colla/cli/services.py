@@ -579,7 +579,7 @@ async def eliminate(
         if keeps and erase:
             how = " for good, with all its data and their history?"
         here.confirm(f"Remove {report.name} of {report.owner}{how}", yes, f"{report.name} was not removed.")
-        written = await (client.eliminate(name, erase=True) if erase else client.eliminate(name))
+        written = await client.eliminate(name, erase=erase)
         if keeps and not erase:
             here.out.note(
                 f"Its data stay in the bin until {moment_text((await client.service(name)).erased_at_s)}. "
