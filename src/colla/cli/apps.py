@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
-from typer.core import TyperGroup
 
 from colla.cli.command import (
     SERVICES_PANEL,
@@ -16,6 +15,7 @@ from colla.cli.command import (
     WaitOption,
     YesOption,
     command,
+    commands,
     understood,
 )
 from colla.cli.output import count_text, list_text, parse_pairs, parse_size, size_text
@@ -182,19 +182,9 @@ async def remove(here: Here, source: SourceArgument) -> None:
     here.out.result({"source": source}, f"{source} is off the shelf.")
 
 
-class _Listing(TyperGroup):
-    """Lists, unless a command is named."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        named = args and args[0] in (*self.commands, "--help", "-h")
-        return super().parse_args(ctx, args if named else ["list", *args])
-
-
 def add(app: typer.Typer) -> None:
     """Declare these commands."""
-    apps = typer.Typer(
-        help="A shelf of ready apps: list, show, install.", cls=_Listing, rich_markup_mode="rich"
-    )
+    apps = commands("A shelf of ready apps: list, show, install.", "list", alone=True)
     app.add_typer(apps, name="apps", rich_help_panel=SERVICES_PANEL)
     command(apps, SERVICES_PANEL, name="list", examples=("colla apps", "colla apps list wiki"))(list_)
     command(apps, SERVICES_PANEL, examples=("colla apps show ghost",))(show)

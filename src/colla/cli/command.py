@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
 import typer
+from typer.core import TyperGroup
 
 from colla.cli.output import Output
 from colla.client import home as folders
@@ -150,9 +151,15 @@ def command(
     return declare
 
 
-def commands(about: str) -> typer.Typer:
-    """A name with commands below it."""
-    return typer.Typer(help=about, no_args_is_help=True, rich_markup_mode="rich")
+def commands(about: str, usual: str = "", *, alone: bool = False) -> typer.Typer:
+    """A name with commands below it. Words that name none of them are for the `usual` one; with `alone` that runs without any too."""
+
+    class Group(TyperGroup):
+        def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+            unnamed = args[0] not in (*self.commands, *ctx.help_option_names) if args else alone
+            return super().parse_args(ctx, [usual, *args] if usual and unnamed else args)
+
+    return typer.Typer(cls=Group, help=about, no_args_is_help=True, rich_markup_mode="rich")
 
 
 def understood(parse: Callable[[Given], T], given: Given, option: str) -> T:

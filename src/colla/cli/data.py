@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup
 
 from colla.cli.command import (
     SERVICES_PANEL,
@@ -18,6 +17,7 @@ from colla.cli.command import (
     ServiceArgument,
     YesOption,
     command,
+    commands,
     until,
 )
 from colla.cli.output import count_text, duration_text, list_text, moment_text, parse_duration, size_text
@@ -360,18 +360,10 @@ async def rollback(
     here.out.result(done, f"{name} is as version {done.version} was{aside if data else kept + '.'}")
 
 
-class _ShowByDefault(TyperGroup):
-    """`colla data wiki` is `colla data show wiki`."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        plain = args and args[0] not in (*self.commands, *ctx.help_option_names)
-        return super().parse_args(ctx, ["show", *args] if plain else args)
-
-
 def add(app: typer.Typer) -> None:
     """Declare these commands."""
     about = "What a service keeps: see it (`colla data NAME`), go back, take it away."
-    data_app = typer.Typer(cls=_ShowByDefault, help=about, no_args_is_help=True, rich_markup_mode="rich")
+    data_app = commands(about, "show")
     app.add_typer(data_app, name="data", rich_help_panel=SERVICES_PANEL)
 
     def declare(name: str, body: Any, *examples: str) -> None:
