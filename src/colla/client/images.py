@@ -73,30 +73,28 @@ def unpack_image(archive: Path, folder: Path) -> None:
 
 
 def volumes(folder: Path) -> tuple[str, ...]:
-    """Where the unpacked image keeps what shall outlive a container: what each replica here loses. Raises `CollaError`."""
-    (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
-    config = _configuration(folder, entry).get("config")
-    kept = config.get("Volumes") if isinstance(config, dict) else None
-    return tuple(sorted(map(str, kept))) if isinstance(kept, dict) else ()
+    """Where the unpacked image keeps what shall outlive a container. Raises `CollaError`."""
+    return tuple(sorted(_declared(folder, "Volumes")))
 
 
 def exposed(folder: Path) -> tuple[int, ...]:
     """The TCP ports at which the unpacked image says that it listens. Raises `CollaError`."""
-    (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
-    config = _configuration(folder, entry).get("config")
-    ports = config.get("ExposedPorts") if isinstance(config, dict) else None
-    numbers = [one.removesuffix("/tcp") for one in ports] if isinstance(ports, dict) else []
+    numbers = [one.removesuffix("/tcp") for one in _declared(folder, "ExposedPorts")]
     return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
 
 
-def _configuration(folder: Path, entry: _Saved) -> dict[str, Any]:
+def _declared(folder: Path, key: str) -> list[str]:
+    """The names in one table of its configuration."""
+    (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
     path = folder / entry.config
+    if path.stat().st_size > META_BYTES_MAX:
+        raise _bad(folder, "its configuration is too long")
     try:
-        if path.stat().st_size > META_BYTES_MAX:
-            raise _bad(folder, "its configuration is too long")
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+        config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]).get("config")
     except msgspec.DecodeError as error:
         raise _bad(folder, f"its configuration is not right ({error})") from None
+    names = config.get(key) if isinstance(config, dict) else None
+    return list(names) if isinstance(names, dict) else []
 
 
 class _Unpacking:
