@@ -159,55 +159,33 @@ class Staged(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def staged(
-    path: Path,
-    packages: PackagesWanted | None = None,
-    tell: Tell = lambda text: None,
-) -> Iterator[Staged]:
-    """The folder to store for `path`, a folder or one of the files that `plan_deploy` recognises.
-
-    Raises `CollaError`: `bad_image`, and what `wheels.bundle` raises. A temporary folder needs the room that an image, or
-    a program with its packages, takes (`TMPDIR` says where). `tell` hears what is being done.
-    """
-    if path.is_dir() and packages is None:
-        yield Staged(path)
-        return
-    note, kept = "", tuple[str, ...]()
-    with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
-        # In a folder of its own, which takes over the modes of what is copied: the one around it stays its owner's alone.
-        folder = Path(temporary) / "files"
-        folder.mkdir()
-        if packages is not None:
-            note = bundle(path, packages, folder, tell)
-        elif path.name.lower().endswith(MODULE_SUFFIX):
-            shutil.copyfile(path, folder / path.name)
-        else:
-            unpack_image(path, folder)
-            kept = tuple(volumes(folder))
-        yield Staged(folder, note, kept)
-
-
-@contextmanager
 def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: bool = True) -> Iterator[Staged]:
-    """As `staged`, for a whole plan. What has to be built is built first, by its own tools, unless nothing of it may run here.
+    """The folder to store for a plan. What has to be built is built first, by its own tools, unless nothing of it may run here.
 
-    Raises `CollaError` as `staged`, `building.built` and `engine.build_image`, and `not_built`.
+    A temporary folder needs the room that an image, or a program with its packages, takes (`TMPDIR` says where). `tell` hears what is
+    being done. Raises `CollaError`: `bad_image`, `not_built`, and as `wheels.bundle`, `building.built` and `engine.build_image`.
     """
     path, packages = plan.path, plan.packages
     if not may_build and (plan.build or plan.from_recipe):
         raise CollaError("not_built", "This is built first, which the page cannot do.", "`colla deploy` can.")
     if plan.build is not None:
         path = built(path, plan.build, plan.specification.name, tell)
-    if plan.specification.environment != PROCESS and not plan.from_recipe:
-        with staged(path, None, tell) as ready:
-            yield ready
+    environment = plan.specification.environment
+    if path.is_dir() and environment != PROCESS and not plan.from_recipe:
+        yield Staged(path)
         return
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
+        # In a folder of its own, which takes over the modes of what is copied: the one around it stays its owner's alone.
         folder, note = Path(temporary) / "files", ""
+        folder.mkdir()
         if plan.from_recipe:
             from colla.client.engine import build_image
 
             build_image(path, folder, tell)
+        elif environment == CONTAINER:
+            unpack_image(path, folder)
+        elif environment == WASM:
+            shutil.copyfile(path, folder / path.name)
         elif packages is not None:
             note = bundle(path, msgspec.structs.replace(packages, may_build=may_build), folder, tell)
         else:
@@ -215,7 +193,7 @@ def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: boo
         for name, text in plan.added.items():
             if not os.path.lexists(folder / name):  # Who has a file of that name has made it their own.
                 (folder / name).write_text(text)
-        yield Staged(folder, note, tuple(volumes(folder)) if plan.from_recipe else ())
+        yield Staged(folder, note, volumes(folder) if environment == CONTAINER else ())
 
 
 SETTINGS_NAME = "colla.toml"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploying import NOTHING_SAID, Said, plan_deploy, staged
+from colla.client.deploying import NOTHING_SAID, Said, plan_deploy, prepared
 from colla.model.errors import CollaError
 
 
@@ -217,12 +217,12 @@ def test_a_folder_with_a_module(tmp_path: Path) -> None:
 
 def test_a_module_is_staged_as_a_folder(tmp_path: Path) -> None:
     (tmp_path / "app.wasm").write_bytes(b"module")
-    with staged(tmp_path / "app.wasm") as ready:
+    with prepared(plan_deploy(tmp_path / "app.wasm")) as ready:
         folder = ready.folder
         assert [path.name for path in folder.iterdir()] == ["app.wasm"]
         assert (folder / "app.wasm").read_bytes() == b"module"
     assert not folder.exists()
-    with staged(tmp_path) as same:
+    with prepared(plan_deploy(tmp_path, Said(name="x", environment="static"))) as same:
         assert same.folder == tmp_path and not same.note
 
 

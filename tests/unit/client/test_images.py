@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from colla.client.deploying import staged
+from colla.client.deploying import plan_deploy, prepared
 from colla.client.images import unpack_image, volumes
 from colla.model.errors import CollaError
 
@@ -125,8 +125,8 @@ def image_of(folder: Path, about: dict[str, Any]) -> Path:
 
 
 def test_what_an_image_keeps_is_known(tmp_path: Path) -> None:
-    with staged(image_of(tmp_path, {"config": {"Volumes": {"/var/lib/data": {}}}})) as ready:
+    with prepared(plan_deploy(image_of(tmp_path, {"config": {"Volumes": {"/var/lib/data": {}}}}))) as ready:
         assert volumes(ready.folder) == ("/var/lib/data",)
         assert ready.volumes == ("/var/lib/data",)
-    with staged(image_of(tmp_path, {"config": None})) as ready:
+    with prepared(plan_deploy(image_of(tmp_path, {"config": None}))) as ready:
         assert not ready.volumes

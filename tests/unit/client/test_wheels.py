@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
 import wheels as support
 
 from colla.client import wheels
-from colla.client.deploying import staged
+from colla.client.deploying import DeployPlan, Staged, prepared
 from colla.client.wheels import PackagesWanted
 from colla.model.errors import CollaError
+from colla.model.service import Specification
 from colla.model.wheelhouse import LockedWheel, Target, read_lock
 from colla.uv_program import find_uv
 
@@ -35,6 +37,13 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (folder / "pages" / "index.html").write_text("<h1>")
     (folder / "requirements.txt").write_text("greeting\n")
     return folder
+
+
+def staged(folder: Path, wanted: PackagesWanted, tell: wheels.Tell = print) -> AbstractContextManager[Staged]:
+    plan = DeployPlan(
+        folder, "", Specification(name="it", environment="process"), 1, True, False, packages=wanted
+    )
+    return prepared(plan, tell, may_build=wanted.may_build)
 
 
 def test_wheels_travel_with_the_service(service: Path, monkeypatch: pytest.MonkeyPatch) -> None:
