@@ -41,12 +41,21 @@ class Kind(NamedTuple):
     text: str
     hint: str
     local: bool = False
+    of_image: str = ""
+    of_compose: str = ""
+    """Hints for one container and for a Compose file, where `hint` cannot be followed there."""
+
+    def hint_for(self, specification: Specification) -> str:
+        if specification.environment != "container":
+            return self.hint
+        return (self.of_compose if specification.programs else self.of_image) or self.hint
 
 
 OUT_OF_MEMORY: Final = Kind(
     r"more memory than|out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ bytes exhausted",
     "It needs more than its {mib} MiB of memory.",
     "Deploy it with --memory {more_mib}MiB, or raise limits.memory_bytes in colla.toml.",
+    of_compose="Deploy it with --memory {more_mib}MiB, and raise the container's `mem_limit` if it has one.",
 )
 OTHER_PROCESSOR: Final = Kind(
     r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|SIGILL|illegal instruction",
@@ -154,11 +163,13 @@ WRITTEN: Final = (
         r"name resolution|name or service not known|network is unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH|could not (?:resolve|translate) host|no such host",
         "It calls another computer, and reaches only what it names.",
         "Deploy it with --internet (which it finds by $HTTPS_PROXY), or name that service under `uses` in colla.toml.",
+        of_compose="Check the name. The Internet needs --internet, another service of the group `x-colla: {{uses: [NAME]}}`.",
     ),
     Kind(
         r"connection refused|ECONNREFUSED",
         "It calls something that does not run beside it, a database perhaps.",
         "Deploy both by a Compose file, or name that service under `uses` in colla.toml.",
+        of_compose="Let it call the other container by its name, and wait for that with `depends_on` and a `healthcheck`.",
     ),
     Kind(
         r"authentication failed|access denied for user",
@@ -169,6 +180,7 @@ WRITTEN: Final = (
         r"can't start new thread|can(?:no|')t fork|pthread_create|resource temporarily unavailable|spawn .*EAGAIN",
         "It needs more than its {processes} processes and threads.",
         f"{TOML} limits.processes = {{more_processes}}",
+        of_compose="Add to the Compose file: x-colla: {{processes: {more_processes}}}",
     ),
     Kind(
         r"too many open files",
@@ -216,6 +228,8 @@ WRITTEN: Final = (
         r"permission denied|operation not permitted",
         "It does what its sandbox forbids.",
         "Let it listen on $PORT, and write only into $TMPDIR or a folder that is kept (--keep).",
+        of_image="See that the image's USER may use the file or folder shown.",
+        of_compose="See that the container's `user` may use the file or folder shown, and that `cap_drop` takes nothing that it needs.",
     ),
     Kind(
         r"unrecognized arguments|(?:unknown|no such|bad|invalid) option|arguments are required|^usage:",
@@ -234,17 +248,20 @@ ENDINGS: Final = (
         r"does not answer in HTTP|not answered in HTTP",
         "It takes connections, but hangs or speaks no plain HTTP.",
         "Switch its own TLS off. For another protocol, begin colla.toml with: raw = true",
+        of_compose="Switch its own TLS off. For another protocol, add to the Compose file: x-colla: {{raw: true}}",
     ),
     Kind(
         r"nothing listens",
         "It runs, but opened no port in time.",
         "Let it listen on $PORT. If it is only slow, begin colla.toml with: health.start_period_s = {more_s}"
         "; if it serves nothing, as a bot, with the two lines: raw = true and inherits_listener = true",
+        of_compose="Say in the Compose file where it listens: x-colla: {{port: SERVICE:PORT}}",
     ),
     Kind(
         r"not ready within",
         "Its health check does not pass.",
         "Correct --health, or [health] in colla.toml; `start_period_s` there gives it longer.",
+        of_compose="Correct --health, or its `healthcheck`; `start_period` there gives it longer.",
     ),
     Kind(
         r"with code 0\b",
@@ -256,6 +273,7 @@ ENDINGS: Final = (
         "Something killed it, perhaps for want of memory.",
         f"Look at that computer's memory. {OUT_OF_MEMORY.hint}",
         True,
+        of_compose=f"Look at that computer's memory. {OUT_OF_MEMORY.of_compose}",
     ),
     Kind(
         r"could not be (?:started|fetched|made)|were damaged|^(?-i:[a-z])",
@@ -290,7 +308,7 @@ def cause_of(ending: str, written: Sequence[str], specification: Specification) 
         for kind in kinds:
             if found := re.search(kind.sign, text, re.IGNORECASE):
                 caught, facts = next(filter(None, found.groups()), ""), _facts(specification, text)
-                said = (part.format(caught, **facts) for part in (kind.text, kind.hint))
+                said = (part.format(caught, **facts) for part in (kind.text, kind.hint_for(specification)))
                 return Cause(next(said), next(said), _last(lines[:until]), kind.local)
     hint = f"Mend that and deploy again; `colla logs {specification.name}` has more of what it wrote."
     if not lines:
@@ -318,11 +336,21 @@ def _with_call(lines: list[str], at: int) -> str:
     return f"bind {lines[at]}" if at and ".bind(" in lines[at - 1] else lines[at]
 
 
+def _keep_hint(specification: Specification, line: str) -> str:
+    if specification.programs:
+        return "Name the folder that it writes into under its `volumes`, without `:ro`."
+    named = re.search(rf"'{NAME}'", line)
+    path = posixpath.normpath(named[1] if named else ".")
+    if specification.environment != "container":
+        path = path.removeprefix("/app/")
+    elif not path.startswith("/"):
+        path = "/FOLDER"
+    folder = posixpath.dirname(path) or "."
+    return how_to_keep(path if folder == "/" else folder)
+
+
 def _facts(specification: Specification, line: str) -> dict[str, object]:
     limits = specification.limits
-    named = re.search(rf"'{NAME}'", line)
-    path = posixpath.normpath(named[1] if named else ".").removeprefix("/app/")
-    folder = posixpath.dirname(path) or "."
     return {
         "name": specification.name,
         "mib": limits.memory_bytes >> 20,
@@ -330,7 +358,7 @@ def _facts(specification: Specification, line: str) -> dict[str, object]:
         "processes": limits.processes,
         "more_processes": 4 * limits.processes,
         "more_s": round(max(60, 2 * specification.health.start_period_s)),
-        "keep": how_to_keep(path if folder == "/" else folder),
+        "keep": _keep_hint(specification, line),
     }
 
 

@@ -11,7 +11,7 @@ from colla.client.deploying import plan_deploy
 from colla.client.mistakes import LINES, examined
 from colla.client.types import FailureReport
 from colla.model.errors import CollaError
-from colla.model.service import Specification
+from colla.model.service import Program, Specification
 
 
 @pytest.mark.parametrize(
@@ -73,3 +73,21 @@ def test_the_file_says_why_it_was_not_executed(tmp_path: Path, head: bytes, endi
 def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dict[str, str]) -> None:
     cause = cause_of("It ended with code 1.", lines, Specification(name="a", environment="process", env=env))
     assert ("--env URL=" in cause.hint) == (not env)
+
+
+@pytest.mark.parametrize(
+    ("line", "of_image", "of_compose"),
+    [
+        ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
+        ("unable to open database file", "--keep /FOLDER", "`volumes`"),
+        ("open '/srv/a/b': read-only file system", "--keep /srv/a ", "`volumes`"),
+        ("open '/app/a/b': read-only file system", "--keep /app/a ", "`volumes`"),
+        ("can't start new thread", "limits.processes", "x-colla: {processes: "),
+        ("connection refused", "by a Compose file", "`depends_on`"),
+        ("no such host", "--internet", "x-colla: {uses: "),
+    ],
+)
+def test_containers_get_advice_that_they_can_follow(line: str, of_image: str, of_compose: str) -> None:
+    for programs, step in (((), of_image), ((Program("web"),), of_compose)):
+        specification = Specification(name="a", environment="container", programs=programs)
+        assert step in cause_of("It ended with code 1.", [line], specification).hint
