@@ -278,7 +278,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """What shall be deployed; `recognised` says what the folder was taken for."""
 
     path: Path
-    """A folder, a WebAssembly module or an image's archive: `staged` makes a folder of it."""
+    """A folder, a WebAssembly module or an image's archive: `prepared` makes a folder of it."""
     recognised: str
     specification: Specification
     replicas: int
