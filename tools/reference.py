@@ -199,7 +199,7 @@ def option_text(option: Any) -> str:
 
 def option_help(option: Any) -> str:
     default = option.default
-    if option.is_flag or default in (None, (), []) or not option.show_default:
+    if option.is_flag or default in (None, "", (), []) or not option.show_default:
         return option.help or ""
     return f"{option.help} Default: {getattr(default, 'value', default)}."
 
