@@ -462,7 +462,9 @@ def describe(contribution: Contribution, plain: bool = False) -> list[tuple[str,
 async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> None:
     """Say what the sandbox lacks, and which environments will run no programs of strangers; they know it once they have started."""
     if given.awaits_sandbox and (why := bubblewrap.problem()):
-        out.note(f"Web sites work now. Programs do not, since {why}; if you want them, this is all it takes:")
+        out.note(
+            f"For web sites nothing more is needed. Programs do not run yet, since {why}; only for them, type:"
+        )
         out.note(f"  {bubblewrap.cure(why)}")
     if all(kind in ("static", "wasm") for kind in given.environments):
         return
