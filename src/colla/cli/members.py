@@ -133,7 +133,8 @@ async def invite(
     elif role != "member":
         whom = f"{whom} as {role}"
     until = moment_text(answer.expires_s)
-    here.out.note(f"For {whom}, until {until}. Send only the one long line below; treat it like a key.")
+    what = "this file" if written else "only the one long line below"
+    here.out.note(f"For {whom}, until {until}. Send {what}; treat it like a key.")
     if bundle and written:
         here.out.say(str(written))
         here.out.note(
