@@ -10,7 +10,7 @@ import oci
 import pytest
 
 from colla.environments.conformance.subject import replica_spec
-from colla.environments.household.files import Files, resolved
+from colla.environments.household.files import Files, _ids, resolved
 from colla.environments.household.plan import ALONE, programs_of, volume_name
 from colla.environments.protocol import EnvironmentFault
 from colla.model.service import Keeps, Mount, Program
@@ -65,3 +65,11 @@ def test_no_kept_folder_is_a_part_of_a_volume_in_disguise(artifact: Path, tmp_pa
     spec = replica_spec(artifact, programs=(Program("db"), web), keeps=Keeps(folders=(inner,)))
     (mount,) = Files(spec, tmp_path, tmp_path, os.getuid()).mounts(web, {})
     assert Path(mount["source"]).parent == tmp_path / "volumes"
+
+
+def test_new_volumes_belong_to_the_user_and_group_that_the_image_means(tmp_path: Path) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/passwd").write_text("app:x:100:101::/:/bin/sh\n")
+    (tmp_path / "etc/group").write_text("www:x:33:\n")
+    meant = {"app": (100, 101), "app:www": (100, 33), "7:www": (7, 33), "100:8": (100, 8), "": (0, 0)}
+    assert {user: _ids(tmp_path, user) for user in meant} == meant

@@ -204,12 +204,18 @@ def resolved(root: Path, path: str) -> Path:
 def _ids(root: Path, user: str) -> tuple[int, int]:
     """The numbers of `USER[:GROUP]`; root's where the image knows no such user, of which the engine will complain."""
     name, _, group = user.partition(":")
-    users = resolved(root, "/etc/passwd")
-    lines = (line.split(":") for line in (_text(users) if users.is_file() else "").splitlines())
-    found = next((line[2:4] for line in lines if len(line) > 3 and name in (line[0], line[2])), [name, "0"])
-    said = (found[0], group if group.isdecimal() else found[1])
-    numbers = [int(text) if text.isdecimal() and len(text) < 7 else 0 for text in said]
+    uid, gid = (_entry(root, "/etc/passwd", name) or ["", "", name, "0"])[2:4]
+    if group:
+        gid = (_entry(root, "/etc/group", group) or ["", "", group])[2]
+    numbers = [int(text) if text.isdecimal() and len(text) < 7 else 0 for text in (uid, gid)]
     return numbers[0], numbers[1]
+
+
+def _entry(root: Path, table: str, name: str) -> list[str]:
+    """The fields of the user or group that has this name or number in an image; none if it has none."""
+    file = resolved(root, table)
+    lines = (line.split(":") for line in (_text(file) if file.is_file() else "").splitlines())
+    return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])
 
 
 def size_of(folders: Iterable[Path], bytes_max: int) -> int:
