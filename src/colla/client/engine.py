@@ -57,8 +57,9 @@ def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
     if not _NAME.fullmatch(name):
         raise CollaError("bad_image", f"{name!r} is no name of an image.", "One is postgres:16.")
     engine, full = _engine(), full_name(name)
-    missing, said = _run([engine, "image", "inspect", "--format", "{{.Id}} {{.RepoTags}}", name])
-    here = "" if missing else said[-1].split()[0]
+    asked = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
+    missing, said = _run([engine, "image", "inspect", "--format", asked, name])
+    here = "" if missing or not _is_for(said[-1].split()[1], platform) else said[-1].split()[0]
     own = bool(here) and f"localhost/{name.removeprefix('localhost/')}" in said[-1]
     moving = name.endswith(":latest") or ":" not in name.rpartition("/")[2]
     if not here or ((moving or platform) and not own):
@@ -73,6 +74,12 @@ def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
         else:
             here = full
     _save(engine, here, folder)
+
+
+def _is_for(made_for: str, platform: str) -> bool:
+    """Whether an image for `linux/arm64` does where `linux/arm64/v8`, `aarch64` or nothing is asked for."""
+    parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
+    return platform in ("", "linux") or made_for.partition("/")[2] in parts
 
 
 def build_image(

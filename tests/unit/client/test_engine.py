@@ -47,3 +47,5 @@ def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     said.clear()
     pull_image("busybox:1", tmp_path / "again", said.append)
     assert not said and read_image(tmp_path / "again").id == read_image(tmp_path / "pulled").id
+    with pytest.raises(CollaError, match="cannot be fetched"):
+        pull_image("busybox:1", tmp_path / "other", said.append, "linux/s390x")
