@@ -290,8 +290,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The Python packages that have to travel with it."""
     runs_on: tuple[str, ...] = ()
     """Who may run it, by names that only the group knows."""
-    keeps_unsaid: tuple[str, ...] = ("writes", "seats", "bytes_max")
-    """See `DeployRequest`."""
+    keeps_said: KeepsSettings = KeepsSettings(data=())
+    """It counts also for folders that only its images name."""
     build: Build | None = None
     from_recipe: bool = False
     """Whether the engine here makes its image, by the folder's Dockerfile."""
@@ -301,13 +301,12 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """That it seems to write, and how to keep that; for a service that keeps nothing yet."""
 
     def keeping(self, folders: tuple[str, ...]) -> DeployPlan:
-        """The same, keeping the volumes of its image, unless it says itself what is kept."""
-        if not folders or self.specification.keeps:
+        """The same, keeping the volumes of its image, unless it says itself what is kept. Raises `CollaError("bad_keeps")`."""
+        if self.specification.keeps or not (folders or self.keeps_said.writes):
             return self
-        specification = msgspec.structs.replace(
-            self.specification, keeps=keeps_of(KeepsSettings(folders), CONTAINER, self.path)
-        )
-        return msgspec.structs.replace(self, specification=specification)
+        replace = msgspec.structs.replace
+        keeps = keeps_of(replace(self.keeps_said, data=folders), CONTAINER, self.path)
+        return replace(self, specification=replace(self.specification, keeps=keeps))
 
     def request_for(
         self, object_id: str, object_bytes: int, replicas_held: int | None = None
@@ -324,7 +323,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
             1 if self.specification.keeps else replicas,
             self.activate,
             self.runs_on,
-            self.keeps_unsaid,
+            self.keeps_said.unsaid,
         )
 
 
@@ -353,6 +352,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
             "bad_health", "A service's health is checked in one way.", "Choose one of path, tcp and command."
         )
     kept = overruled(settings.keeps, said.keep, said.writes, said.replicas)
+    keeps_now = kept.folders or settings.keeps or (kept.writes and environment != CONTAINER)
     specification = Specification(
         name=check_name("service", said.name or settings.name or _name_from(path)),
         environment=environment,
@@ -370,7 +370,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         public=settings.public if said.public is None else said.public,
         domains=said.domains or settings.domains,
         labels=settings.labels,
-        keeps=keeps_of(kept, environment, path) if kept else None,
+        keeps=keeps_of(kept, environment, path) if keeps_now else None,
     )
     plan = DeployPlan(
         path,
@@ -380,7 +380,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         said.activate,
         asked is not None,
         runs_on=said.runs_on or settings.runs_on,
-        keeps_unsaid=(kept or KeepsSettings()).unsaid,
+        keeps_said=kept,
     )
     return _completed(plan, content, settings, way, said.memory_bytes)
 

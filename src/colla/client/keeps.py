@@ -53,12 +53,8 @@ def how_to_keep(folder: str) -> str:
 
 def overruled(
     settings: KeepsSettings | None, folders: Sequence[str], writes: str, copies: int | None
-) -> KeepsSettings | None:
-    """`[keeps]`, with what the caller says: more folders, `writes`, and copies as seats. Raises `CollaError("bad_keeps")`."""
-    if settings is None and not folders:
-        if writes:
-            raise CollaError("bad_keeps", "--writes is about what a service keeps.", "Add --keep FOLDER.")
-        return None
+) -> KeepsSettings:
+    """`[keeps]`, with what the caller says: more folders, `writes`, and copies as seats. It may name no folder."""
     settings = settings or KeepsSettings(data=())
     return msgspec.structs.replace(
         settings,
@@ -76,6 +72,8 @@ def keeps_of(settings: KeepsSettings, environment: str, deployed: Path) -> Keeps
     if settings.writes not in ("", *WRITES):
         hint = "Say `consistent` (nothing confirmed is ever lost) or `available` (goes on when cut off)."
         raise CollaError("bad_keeps", f"{settings.writes!r} is no way to write.", hint)
+    if settings.writes and not settings.folders:
+        raise CollaError("bad_keeps", "--writes is about what a service keeps.", "Add --keep FOLDER.")
     for folder in settings.folders:
         if not folder.startswith("/") and (deployed / folder).is_file():
             hint = f"Keep the folder that it lies in: --keep {PurePosixPath(folder).parent}"

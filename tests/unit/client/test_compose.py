@@ -248,6 +248,15 @@ def test_what_lies_beside_the_file_is_content_or_the_beginning_of_data(read: Rea
     assert "./src" in read(text, said=Said(keep=("./src",))).kept
 
 
+def test_what_is_to_be_kept_is_kept_or_refused(read: Read) -> None:
+    text = one("volumes: ['./state/a:/a', 'db:/var/db']")
+    for folder in ("state/a", "./state", ".", "state/a/b", "db", "/var/db/", "/a/b"):
+        assert read(text, said=Said(keep=(folder,))).kept
+    for folder in ("./stat", "/data", "/var"):
+        with pytest.raises(CollaError, match=f"keep {folder}: the file mounts no such folder"):
+            read(text, said=Said(keep=(folder,)))
+
+
 def test_a_folder_inside_another_is_a_part_of_it_and_never_moves(read: Read) -> None:
     both, inner = one("volumes: ['./a/b:/b', './a:/a']"), one("volumes: ['./a/b:/b']")
     part, whole = programs(read(both))[0].mounts

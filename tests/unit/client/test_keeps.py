@@ -29,7 +29,7 @@ def test_the_caller_adds_folders_and_has_the_last_word(tmp_path: Path) -> None:
 def test_what_is_not_said_is_left_to_the_group(tmp_path: Path) -> None:
     plan = planned(tmp_path, "", Said(keep=(".", "~/.node-red")))
     assert plan.specification.keeps == Keeps(("/app", "/home/.node-red"))
-    assert plan.keeps_unsaid == ("writes", "seats", "bytes_max")
+    assert plan.keeps_said.unsaid == ("writes", "seats", "bytes_max")
 
 
 @pytest.mark.parametrize(
@@ -46,3 +46,13 @@ def test_what_cannot_be_kept_is_refused_with_advice(tmp_path: Path, said: Said) 
     with pytest.raises(CollaError) as raised:
         planned(tmp_path, "", said)
     assert raised.value.code == "bad_keeps" and raised.value.hint
+
+
+def test_what_is_said_counts_for_the_volumes_of_an_image(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM scratch")
+    plan = plan_deploy(tmp_path, Said(writes="available", replicas=2))
+    request = plan.keeping(("/db",)).request_for("00", 1)
+    assert request.specification.keeps == Keeps(("/db",), "available", 2)
+    assert (request.replicas, request.keeps_unsaid) == (1, ("bytes_max",))
+    with pytest.raises(CollaError, match="--writes is about"):
+        plan.keeping(())

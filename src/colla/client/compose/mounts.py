@@ -79,9 +79,19 @@ class Mounts:
                 self._written_at[_plain(one["source"])].append(text(one.get("target")))
         programs = known.before.programs if known.before else ()
         self._kept_before = {one.source.partition("/")[0] for program in programs for one in program.mounts}
-        self._to_keep = self._kept_before | {
-            _volume_for(_plain(one)) for one in (*known.said.keep, *texts(own.get("keep")))
-        }
+        self._said_kept = (*known.said.keep, *texts(own.get("keep")))
+        self._to_keep = self._kept_before | {_volume_for(_plain(one)) for one in self._said_kept}
+        self._kept_at: set[str] = set()
+
+    def check_kept(self) -> None:
+        """Once all are read: refuse what is to be kept and is not, or its owner would trust it with data."""
+        kept = [PurePosixPath(_plain(one)) for one in (*self.kept.values(), *sorted(self._kept_at))]
+        for asked in self._said_kept:
+            path = PurePosixPath(_plain(asked))
+            around = not path.is_absolute() and any(one.is_relative_to(path) for one in kept)
+            if not around and not any(map(path.is_relative_to, kept)):
+                how = "name a folder as it stands left of the colon under `volumes`, or add it there"
+                self._reading.refuse(f"keep {asked}", f"the file mounts no such folder: {how}")
 
     def of(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[Mount, ...]:
         """Those of one service; of two at one place the later counts."""
@@ -104,7 +114,9 @@ class Mounts:
             for entry in service.get(key, ()):
                 with self._reading.at(f"{name}.{key}"):
                     found += read(name, entry)
-        return tuple({one.target: one for one in found}.values())
+        mounts = tuple({one.target: one for one in found}.values())
+        self._kept_at.update(one.target for one in mounts if one.kind == "volume")
+        return mounts
 
     def _volume(self, name: str, entry: Any) -> Iterator[Mount]:
         kind, source, options = entry["type"], entry["source"], table(entry.get("volume"))

@@ -75,7 +75,6 @@ class Project(msgspec.Struct, frozen=True):
     """What a Compose file comes to. `plan` lacks its folder, and what only the images tell: `staged_project` adds both."""
 
     plan: DeployPlan
-    keeps: KeepsSettings
     images: dict[str, Image]
     files: dict[str, Path | bytes]
     """Both by their paths in the object."""
@@ -160,6 +159,7 @@ class _Reader:
         self.mounts = Mounts(reading, variables, whole, self.own)
         self.images: dict[Image, str] = {}
         self.programs = self._programs()
+        self.mounts.check_kept()
         self._add_given()
         for name, network in whole["networks"].items():
             if table(network).get("external") not in (None, "false"):
@@ -251,11 +251,10 @@ class _Reader:
         plan = DeployPlan(
             reading.path, f"a Compose file ({', '.join(self.services)})", specification, copies or 1, said.activate,
             replicas_said=bool(copies), warnings=tuple(reading.warnings), runs_on=said.runs_on or texts(own.get("runs_on")),
-            keeps_unsaid=keeps.unsaid,
+            keeps_said=keeps,
         )  # fmt: skip
         return Project(
             plan,
-            keeps,
             images={folder: image for image, folder in self.images.items()},
             files=self.mounts.files,
             secrets={
@@ -461,7 +460,7 @@ def _with_images(project: Project, folder: Path) -> Specification:
         set(volumes(folder / one.folder)) - {mount.target for mount in one.mounts}
         for one in programs.values()
     ):
-        specification = replace(specification, keeps=keeps_of(project.keeps, CONTAINER, folder))
+        specification = replace(specification, keeps=keeps_of(project.plan.keeps_said, CONTAINER, folder))
     if specification.ports:
         return specification
     found = [
