@@ -65,6 +65,25 @@ def test_a_paused_computer_stops_without_anybody(new_scenario):
     scenario.settle(120.0)
 
 
+@ONE_SEED
+def test_what_an_owner_stops_leaves_its_start_slot_to_nothing_else_that_is_refused(new_scenario):
+    """Chaos, seed 2265: two fetch their files, and a third, which has them, was launched when the first was stopped."""
+    group = new_scenario(5, replicas=0).group
+    for computer in group.computers:
+        change(computer, environments=())
+    change(group[1], agents=(AgentKind.USER, AgentKind.EXECUTOR), environments=GIVES.environments)
+    group[1].objects.fetch = lambda effect, done: None  # Its transfers never end.
+    group.run(2.0)
+    # One master asks for no more than two at a time: some of these have another.
+    for number in range(6):
+        group.deploy(f"s{number}", replicas=1, at=group[0 if number < 2 else 1])
+        group.run(2.0)
+    assert group[1].core.executor._running.table.next_queued() is not None
+    change(group[1], paused=True)
+    group.run(0.01)
+    assert not group[1].environment.replicas
+
+
 def test_a_drain_moves_replicas_first(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]

@@ -342,6 +342,8 @@ class Running:
         self.backoff = Backoff(self._config)
         self.surveyed = False
         self._surveying = False
+        self._enforcing = False
+        """Start slots stay free meanwhile: who is next for one may be the next to be stopped."""
         self._survey_alarm = Alarm(setting.outbox, SurveyDue)
         self._strays: dict[ReplicaId, None] = {}
         self._preseeds: dict[ObjectId, None] = {}
@@ -537,7 +539,7 @@ class Running:
         """Stop what the catalogue shows inactive, eliminated or another's to run, and what the owner does not give."""
         if not self.surveyed:
             return
-        owner = self._owner()
+        owner, self._enforcing = self._owner(), True
         for own in self.table.all():
             if own.going:
                 continue
@@ -557,6 +559,7 @@ class Running:
         kept = [own for own in self.table.all() if not own.going]
         for place in over_limit(owner, [own.specification for own in kept]):
             self.stop(kept[place], 0.0, "the owner gives less now", now)
+        self._enforcing = False
         self._fill_slots(now)
 
     def mark_all_changed(self) -> None:
@@ -778,6 +781,8 @@ class Running:
     # Steps.
 
     def _fill_slots(self, now: Instant) -> None:
+        if self._enforcing:
+            return
         while self.surveyed and self.table.in_slots(now.boot_s) < self._config.starts_at_once:
             own = self.table.next_queued()
             if own is None:
