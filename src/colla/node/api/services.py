@@ -55,6 +55,8 @@ ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
 """The words in which people say who may run a service."""
 ROOM_ASKED_MAX: Final = 32
 """With more computers than these, nobody is told beforehand that none has room."""
+MEETING_S, MEETING_LOOK_S = 3.0, 0.05
+"""Who has just joined or started has not heard yet who is here: so long "nobody runs services" is not believed."""
 
 routes = Routes()
 _WRITING = ("not_found", "not_owner", *WRITE_ERRORS)
@@ -237,7 +239,9 @@ async def check_room(call: Call[types.RoomRequest]) -> types.Done:
         candidate = Candidate(node, member, gives, gives.environments, room, holds, 0.0)
         return unfit_reason(candidate, wanted, core.member_name(me))
 
-    nodes = setting.executors()
+    until_s = now().boot_s + MEETING_S
+    while not (nodes := setting.executors()) and core.presence.absent() and now().boot_s < until_s:  # noqa: ASYNC110 - the core is only looked at
+        await asyncio.sleep(MEETING_LOOK_S)
     if len(nodes) > ROOM_ASKED_MAX or (setting.me in nodes and not await reason(setting.me)):
         return types.Done()
     reasons = await asyncio.gather(*map(reason, nodes))
