@@ -110,8 +110,10 @@ class Historian:
             try:
                 writes = service.id in self._data.services() and self._data.seat(service.id).role == "writes"
                 if writes and not self._waiting[service.id]:
-                    await self._thin(service, wall_s)
-                    await self._cut_if_due(service, wall_s)
+                    try:
+                        await self._thin(service, wall_s)
+                    finally:
+                        await self._cut_if_due(service, wall_s)
                 if 0 < erased_at_s(service) <= wall_s and await self._may_erase(service):
                     self._overdue_s[service.id] = since_s = overdue_s.get(service.id, awake_s)
                     if awake_s - since_s >= OVERDUE_S:
