@@ -14,6 +14,9 @@ import pytest
 from computers import Computer, deploy, located, make_group
 from patience import eventually
 
+from colla.access.courier import mark_of
+from colla.access.gateway import stay_cookie
+
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
@@ -63,16 +66,16 @@ async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 class Program:
     """One replica, which passes on what it is told to ask."""
 
-    def __init__(self, replica: str, gateway: str) -> None:
-        self.replica, self.gateway = replica, gateway
+    def __init__(self, replica: str, gateway: str, cookie: str) -> None:
+        self.replica, self.gateway, self.cookie = replica, gateway, cookie
 
     async def ask(self, method: str, path: str, body: str = "", **headers: str) -> tuple[int, Any, str]:
         names = {name.replace("_", "-"): value for name, value in headers.items()}
         asked = {"method": method, "path": path, "body": body, "headers": names, "only": self.replica}
 
         async def told_by_it() -> Any:
-            # The gateway chooses which replica answers; the others do nothing.
-            url, host = f"http://{self.gateway}/", {"Host": "app.localhost"}
+            # Until the gateway knows of this replica, another answers, and does nothing.
+            url, host = f"http://{self.gateway}/", {"Host": "app.localhost", "Cookie": self.cookie}
             async with (
                 aiohttp.ClientSession() as session,
                 session.post(url, json=asked, headers=host) as response,
@@ -90,7 +93,10 @@ async def both(computer: Computer) -> bool:
 
 async def program_on(computer: Computer) -> Program:
     gateway = (await computer.ask(lambda client: client.node())).gateway
-    return Program((await located(computer, "app"))[computer.name], gateway)
+    await eventually(lambda: both(computer), "two replicas run")
+    replica = (await located(computer, "app"))[computer.name]
+    service = bytes.fromhex((await computer.ask(lambda client: client.service("app"))).id)
+    return Program(replica, gateway, f"{stay_cookie(service)}={mark_of(bytes.fromhex(replica))}")
 
 
 async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Computer], tmp_path: Path) -> None:
@@ -103,7 +109,6 @@ async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Comput
     await deploy(group[0], page, "our-pages", 1)
     command = ("python3", "app.py")
     await deploy(group[0], folder, "app", 2, environment="process", command=command, uses=("our-pages",))
-    await eventually(lambda: both(group[0]), "two replicas run")
     one, two = [await program_on(computer) for computer in group]
 
     status, own, _ = await one.ask("GET", "self")

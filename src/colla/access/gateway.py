@@ -941,8 +941,7 @@ class Gateway:
     ) -> web.StreamResponse:
         visitor, cookie = ANYBODY, ""
         if located.remembers and located.wanted > 1:
-            # To a browser the ports of an address share their cookies, and each is another service.
-            cookie = STAY_COOKIE + digest(located.service)[:4].hex()
+            cookie = stay_cookie(located.service)
             address = "" if parcel.asks == ITS_MEMBER else request.remote
             visitor = Visitor(address, request.cookies.get(cookie, ""))
         attempt = await self._courier.carry(parcel, located, visitor)
@@ -1126,3 +1125,8 @@ class _Full(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
+
+
+def stay_cookie(service: bytes) -> str:
+    """Its name for one service: to a browser the ports of an address share their cookies, and each is another service."""
+    return STAY_COOKIE + digest(service)[:4].hex()
