@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bundle bundle-test test check same format reference picture axe bench fuzz chaos chaos-data lies paper scale hunt soak faithful lock clean
+.PHONY: help demo bundle bundle-test test thorough check same format reference picture axe bench fuzz chaos chaos-data lies paper scale hunt soak faithful lock clean
 
 help: $(INSTALLED) ## install everything into .venv and show this
 	@echo "Ready. Next:"
@@ -19,8 +19,11 @@ help: $(INSTALLED) ## install everything into .venv and show this
 demo: $(INSTALLED) ## six nodes lose computers one by one and keep two services alive (KEEP=1, SITE=folder)
 	@$(BIN)/colla demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
 
-test: $(INSTALLED) ## run every test; skips and their reasons stand at the end (ARGS="-k presence")
-	@$(BIN)/python -m pytest -n 3 --dist loadscope $(ARGS)
+test: $(INSTALLED) ## the tests, within ten minutes; skips and their reasons stand at the end (ARGS="-k presence")
+	@$(BIN)/python -m pytest -n 4 --dist loadscope $(or $(ARGS),-m "not thorough")
+
+thorough: $(INSTALLED) ## the tests for which those ten minutes have no room; CI runs both
+	@$(BIN)/python -m pytest -n 3 --dist loadscope -m thorough $(ARGS)
 
 bundle: $(INSTALLED) ## pack colla with its own Python into dist/colla.sh: then invitations install it
 	@$(BIN)/python tools/bundle.py

@@ -1,14 +1,15 @@
 """What all tests share: markers, options, Hypothesis' profiles, and what a run must not leave out.
 
 - `quick` tests answer within a minute whether a change broke something obvious (tests/support/quick.py says which).
+- `thorough` tests are left to `make thorough` by a plain `make test` (tests/support/thorough.py says which).
 - `slow` tests run with `--run-long` only.
 - `partition` tests cut real processes from each other in network namespaces. They are skipped, with the reason,
   where namespaces do not work. With `COLLA_REQUIRE_PARTITION=1` (as `.ci/run` sets it where they do work) the run
   fails if one of them was skipped, or if none ran.
 - `nat` tests are partition tests that need a router as well. Where namespaces work but routers do not (no iptables),
   they are skipped without turning the run red.
-- `cluster` tests and documents start real nodes, which share the machine's ports and processors: under pytest-xdist
-  one process runs them all, one after another, and a second one those that live in network namespaces throughout.
+- `cluster` tests and documents start real nodes. Under pytest-xdist they run in two rows beside each other; all that take
+  the usual ports or the container engine stand in the same one.
 """
 
 from __future__ import annotations
@@ -30,16 +31,24 @@ import pytest_timeout
 from hypothesis import settings
 from patience import LOOK_S_MAX, Patience
 from quick import Counting, has_quick, is_quick
+from thorough import is_thorough
 
 MARKERS = (
-    "cluster: starts real nodes; never beside another such test",
+    "cluster: starts real nodes",
     "partition: cuts real processes from each other in network namespaces; is a cluster test too",
     "nat: needs a router in a network namespace; is a partition test too",
     "quick: one of those that answer within a minute; given by tests/support/quick.py",
+    "thorough: left out by a plain `make test`, run by `make thorough`; given by tests/support/thorough.py",
     "slow: takes minutes; runs with --run-long",
 )
-APART = ("tests/cluster/test_partition.py", "tests/cluster/test_nat.py", "tests/cluster/test_homes.py")
-"""Nodes in network namespaces of their own, which mostly wait: they go on beside the other tests that start nodes."""
+APART = tuple(
+    f"tests/cluster/test_{name}.py"
+    for name in (
+        *("partition", "nat", "homes", "deaths", "survival", "membership", "changed_member"),
+        *("communication", "damage", "files", "shares", "who_asks"),
+    )
+)
+"""Their nodes live in network namespaces, or on ports that the system chooses: they go on beside the other tests that start nodes."""
 ONE_AFTER_ANOTHER = ("tests/cluster/", "tests/house/test_documentation.py", "tests/house/test_reference.py")
 """Where tests may start real nodes (they carry the marker `cluster`)."""
 PROBE_TIMEOUT_S = 10
@@ -83,6 +92,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if is_quick(item.nodeid):
             item.add_marker(pytest.mark.quick)
+        if is_thorough(item):
+            item.add_marker(pytest.mark.thorough)
         if item.get_closest_marker("slow") and not config.getoption("--run-long"):
             item.add_marker(pytest.mark.skip(reason="slow: run it with --run-long"))
         partition = item.get_closest_marker("partition")
@@ -126,8 +137,14 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
         def _split_scope(self, nodeid: str) -> str:
             if nodeid.startswith(APART):
-                return "namespaces"
+                return "apart"
             return "nodes" if nodeid.startswith(ONE_AFTER_ANOTHER) else nodeid.partition("::")[0]
+
+        def _assign_work_unit(self, node: Any) -> None:
+            for longest in ("apart", "nodes"):
+                if longest in self.workqueue:
+                    self.workqueue.move_to_end(longest, last=False)
+            super()._assign_work_unit(node)
 
     return Scheduling(config, log)
 

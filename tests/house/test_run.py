@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from quick import QUICK
+from thorough import THOROUGH
 
 SKIPPED_PARTITION = """
 import pytest
@@ -42,7 +44,8 @@ def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> 
     inherited = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))
     }
-    command = [sys.executable, "-m", "pytest", *arguments]
+    # With the usual temporary folder it would clear away what earlier runs of all tests have left, for a minute.
+    command = [sys.executable, "-m", "pytest", f"--basetemp={project / 'temporary'}", *arguments]
     ended = subprocess.run(command, cwd=project, env=inherited | environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
@@ -78,3 +81,9 @@ def test_the_readme_names_the_command_that_ci_runs(root: Path) -> None:
     assert find is not None
     found = subprocess.run(["bash", "-c", find[1]], cwd=root, capture_output=True, text=True)
     assert found.stdout == "make test\n"
+
+
+def test_the_quick_and_the_thorough_tests_exist(root: Path) -> None:
+    for named in (*QUICK, *THOROUGH):
+        path, _, test = named.partition("[")[0].partition("::")
+        assert (root / path).is_dir() or f"def {test}" in (root / path).read_text("utf-8"), named
