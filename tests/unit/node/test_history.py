@@ -316,7 +316,7 @@ async def test_the_bin_is_emptied_only_by_who_can_be_sure(tmp_path, hindrance):
 
 
 async def test_old_states_that_cannot_be_removed_keep_no_new_one_from_being_made(tmp_path):
-    core = Mock(catalogue=Mock(services=lambda: [Mock(id=b"wiki")]))
+    core = Mock(catalogue=Mock(services=lambda: [Mock(id=b"wiki", binned_ms=0)]))
     data = Mock(services=lambda: [b"wiki"], seat=lambda _: Mock(role="writes"))
     historian = Historian(tmp_path, lambda: core, data, None, None, None, Mock(), print, print)
     historian._thin, historian._cut_if_due = AsyncMock(side_effect=CollaError("busy", "No.")), AsyncMock()

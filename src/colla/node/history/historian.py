@@ -112,8 +112,9 @@ class Historian:
                 if writes and not self._waiting[service.id]:
                     try:
                         await self._thin(service, wall_s)
-                    finally:
-                        await self._cut_if_due(service, wall_s)
+                    except CollaError as error:
+                        log.warning("removing old states of %s, again in a minute: %s", service.name, error)
+                    await self._cut_if_due(service, wall_s)
                 if 0 < erased_at_s(service) <= wall_s and await self._may_erase(service):
                     self._overdue_s[service.id] = since_s = overdue_s.get(service.id, awake_s)
                     if awake_s - since_s >= OVERDUE_S:
