@@ -28,7 +28,7 @@ SEEDS = {
 def test_a_kept_scenario(file, seed, election):
     scenario = msgspec.structs.replace(load_scenario(file), election=election)
     outcome = run_scenario(
-        scenario, seed, f"colla simulate run {file} --seed {seed} --election {election.value}"
+        scenario, seed, f"python -m lab run {file} --seed {seed} --election {election.value}"
     )
     assert not outcome.failed, outcome.report
     assert sum(outcome.acts.values()) >= len(scenario.acts) / 2, "most acts must find something to do"

@@ -84,3 +84,14 @@ def test_a_guest_uses_and_does_not_offer_and_who_was_away_learns_why(new_scenari
     group.until(lambda: not linked(away), 10.0, "nobody lets it in")
     away.power_off()
     scenario.settle(60.0)
+
+
+def test_the_open_ticket_of_who_became_a_guest_lets_nobody_in(new_scenario):
+    group = new_scenario(2, replicas=1).group
+    joiner = group.prepare_join(group.invite(group[1]))
+    join, joiner.settings.join = joiner.settings.join, None
+    group.answer(group[0], GiveRole(member_of(group, group[1]), Role.GUEST))
+    joiner.start()
+    refused = group.answer(joiner, join)
+    assert isinstance(refused, Refusal) and refused.code == "ticket_revoked"
+    assert not belongs(group[0], joiner)

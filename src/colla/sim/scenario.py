@@ -432,8 +432,7 @@ class Play:
 
     def unlike(self) -> list[str]:
         """What differs between those who belong: (e) they hold the same records of every topic, know the same nodes, and
-        everybody who has a ticket belongs, unless somebody was taken out, or the inviter left before that, or its disk
-        was lost with the ticket before anybody else had heard of it.
+        everybody who has a ticket belongs, unless somebody was taken out or the ticket is void (`Stage.is_void`).
         """
         members = members_of(self.group)
         if not members:

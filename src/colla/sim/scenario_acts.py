@@ -47,7 +47,7 @@ from colla.core.services.requests import EliminateService, ModifyService, SetAct
 from colla.core.talk.happenings import PublishEvent
 from colla.core.talk.letters import SendMessage
 from colla.model.contribution import AgentKind, Contribution
-from colla.model.ids import ObjectId, ServiceId, digest
+from colla.model.ids import MemberId, ObjectId, ServiceId, digest
 from colla.model.keeping import Writes
 from colla.model.keys import SecretKey
 from colla.model.service import Keeps
@@ -190,6 +190,8 @@ class Stage:
         """By whose computer those that joined later were invited."""
         self.tickets: dict[str, TicketText] = {}
         """With which ticket they came."""
+        self.made_guests: dict[MemberId, None] = {}
+        """Of whom somebody asked that they be guests."""
         self.out_of_the_group = False
         """Whether somebody asked for a computer or a member to be taken out."""
         self.acts: dict[str, int] = {}
@@ -398,10 +400,15 @@ class Stage:
         joiner.start()
 
     def is_void(self, name: str, members: Sequence[Computer]) -> bool:
-        """Whether nobody can let that joiner in: its inviter left, or lost its disk and with it the only record of the ticket."""
+        """Whether nobody can let that joiner in: its inviter left, was made a guest and may bring no new people, or lost
+        its disk and with it the only record of the ticket.
+        """
         inviter, ticket = self.invited_by.get(name), self.tickets.get(name)
         if inviter is None or ticket is None:
             return False
+        author = self.computer(inviter)
+        if author is not None and not ticket.own_computer and self.group.owner(author).id in self.made_guests:
+            return True
         key = SecretKey(ticket.seed).public
         unknown = all(one.core.membership.ticket(ticket.author, key) is None for one in members)
         return inviter in self.left or (unknown and any(one.wiped for one in members if one.name == inviter))
@@ -1223,6 +1230,12 @@ class Appoint(Administer, frozen=True, kw_only=True):
     """The computer's owner has another role from now on."""
 
     role: Role
+
+    def upon(self, computer: Computer, stage: Stage) -> bool:
+        asked = super().upon(computer, stage)
+        if asked and self.role is Role.GUEST:
+            stage.made_guests[stage.group.owner(computer).id] = None
+        return asked
 
     def request(self, computer: Computer, stage: Stage) -> Request:
         return GiveRole(stage.group.owner(computer).id, self.role)
