@@ -8,6 +8,7 @@ import pytest
 from colla.core.contract.views import Election
 from colla.core.records.sessions import Sessions
 from colla.core.records.spreading import Multicast
+from colla.core.services.messages import MasterSummary
 from colla.model.contribution import AgentKind
 from colla.model.rendezvous import nearest
 from colla.sim.network import Losing
@@ -47,6 +48,35 @@ def test_master_and_secondaries_die(new_scenario):
     assert len(secondaries) == 2
     group.crash(master, *map(group.of, secondaries))
     group.until(lambda: group.masters(web), 15.0, "somebody masters web")
+    scenario.settle(20.0)
+
+
+def test_a_higher_ballot_that_one_computer_knows_outlives_its_master(new_scenario):
+    """That one could neither follow the living master nor succeed it, until gossip brought the two together (the
+    paper's validation, run 149 with contention: after nine iterations).
+    """
+    scenario = new_scenario(4, replicas=2)
+    group, web = scenario.group, scenario.services["web"]
+    master, many = group.master_of(web), list(group.computers)
+    # They run nothing, or their executors would tell the master whom else they obey.
+    gives = msgspec.structs.replace(master.gives, agents=(AgentKind.GROUP, AgentKind.DISPATCHER))
+    few = [group.join(gives), group.join(gives)]
+    scenario.settle(20.0)
+    group.network.add(Losing((MasterSummary,)))
+    apart = group.partition(few, many)
+
+    def master_at(computer):
+        return computer.core.dispatcher.master_of(web, computer.clock.now())
+
+    group.until(lambda: master_at(few[0]) == master_at(few[1]) in [one.node for one in few], 60.0)
+    rival = group.of(master_at(few[0]))
+    [follower] = [one for one in few if one is not rival]
+    assert rival.core.dispatcher.ballot_of(web) > master.core.dispatcher.ballot_of(web)
+    group.partition([rival], many)
+    group.network.remove(apart)
+    group.until(lambda: follower.core.presence.is_present(master.node), 60.0, "the follower is back")
+    group.crash(rival)
+    group.until(lambda: master_at(follower) == master.node, 2 * TAKEN_OVER_S, "it follows the master that lives")
     scenario.settle(20.0)
 
 

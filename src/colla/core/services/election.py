@@ -39,7 +39,9 @@ from colla.core.services.messages import (
     InventoryAnswer,
     InventoryQuery,
     MasterAnswer,
+    MasterDelta,
     MasterQuery,
+    MasteryEntry,
 )
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot
@@ -266,9 +268,11 @@ class Candidacies:
         survey = mastery.survey
         if survey is None:
             return inf
-        hold_s = self._heard_by_witness(survey, now)
+        heard = self._heard_by_witness(survey, now)
         news = self._masteries.hearsay(mastery.service, survey.ballot(), now)
-        if hold_s is not None:
+        if heard:
+            hold_s = self._config.heard_master_s - min(age_s for age_s, _ in heard)
+            self._tell_outranked(mastery, max(ballot for _, ballot in heard))
             mastery.follow()
             if mastery.known is not None and mastery.known.claimed_s == -inf:
                 # Believe for a while longer in whom only others speak of.
@@ -388,9 +392,9 @@ class Candidacies:
         chosen = [node for node in dict.fromkeys(named) if node in present and node != self._setting.me]
         return tuple(chosen[: self._config.witnesses_max])
 
-    def _heard_by_witness(self, survey: Survey, now: Instant) -> float | None:
-        """For how long not to claim, because a witness heard the master; None: nobody did lately."""
-        ages, vacancy = [], survey.vacancy
+    def _heard_by_witness(self, survey: Survey, now: Instant) -> list[tuple[float, Ballot]]:
+        """The masters that witnesses heard lately, and how long ago: while there is one, this node does not claim."""
+        heard, vacancy = [], survey.vacancy
         for heard_age_s, ballot in survey.heard():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
@@ -399,8 +403,19 @@ class Candidacies:
             asked_about_me = ballot.node == self._setting.me
             known_lost = vacancy.kind is VacancyKind.RELEASED and ballot.node == vacancy.master
             if heard_age_s <= self._config.heard_master_s and not asked_about_me and not known_lost:
-                ages.append(heard_age_s)
-        return self._config.heard_master_s - min(ages) if ages else None
+                heard.append((heard_age_s, ballot))
+        return heard
+
+    def _tell_outranked(self, mastery: Mastery, heard: Ballot) -> None:
+        """Tell a living master that a higher ballot is known here, so that it goes above it.
+
+        Who claimed that one may have reached nobody else before it was gone. Then this node could neither follow the
+        master nor succeed it, and would ask the witnesses again and again until gossip brought just these two together.
+        """
+        outranked = heard < mastery.ballot and heard.node != mastery.ballot.node
+        if outranked and heard.node in self._setting.dispatchers_for(mastery.service):
+            known = MasteryEntry(mastery.service, mastery.ballot)
+            self._setting.outbox.send(heard.node, MasterDelta((known,), False, False))
 
     # Negotiation: only a smaller (wait, id) silences. When any message did, most modelled rounds elected nobody.
 
