@@ -76,7 +76,9 @@ def test_a_higher_ballot_that_one_computer_knows_outlives_its_master(new_scenari
     group.network.remove(apart)
     group.until(lambda: follower.core.presence.is_present(master.node), 60.0, "the follower is back")
     group.crash(rival)
-    group.until(lambda: master_at(follower) == master.node, 2 * TAKEN_OVER_S, "it follows the master that lives")
+    group.until(
+        lambda: master_at(follower) == master.node, 2 * TAKEN_OVER_S, "it follows the master that lives"
+    )
     scenario.settle(20.0)
 
 

@@ -178,7 +178,7 @@ def test_results_survive_the_file() -> None:
     ("election", "number"),
     [
         *((Election.HASHING, number) for number in (6, 8, 15, 51)),
-        *((Election.CONTENTION, number) for number in (1, 15, 34, 40, 49, 100, 128)),
+        *((Election.CONTENTION, number) for number in (1, 15, 34, 40, 49, 100, 128, 149)),
     ],
 )
 def test_runs_that_took_longer_once(election: Election, number: int) -> None:
