@@ -27,6 +27,19 @@ import pytest
 def test_long():
     pass
 """
+SLOW_WITHOUT_ITS_PROGRAM = """
+import pytest
+
+@pytest.mark.partition
+def test_both_sides_keep_the_service():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.slow
+@pytest.mark.skipif(True, reason="fossil is not installed")
+def test_a_wiki_goes_on():
+    pass
+"""
 
 
 @pytest.fixture
@@ -54,8 +67,19 @@ def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
     """Also where the tests run in other processes than the one that tells of them."""
     status, printed = run_tests(project, SKIPPED_PARTITION, "-n", "1", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
-    assert "partition tests were skipped" in printed
+    assert "partition tests were skipped" in printed.rpartition("SKIPPED")[2], "not above hundreds of skips"
     assert "1 skipped" in printed.splitlines()[-1], "pytest's counts end the output"
+
+
+def test_a_slow_partition_test_is_missed_only_by_who_asked_for_it(project: Path) -> None:
+    """pytest tells one reason of a skip, and that of the missing program comes first."""
+    for program in ("unshare", "ip"):  # Namespaces seem to work, wherever this runs.
+        (project / program).symlink_to(shutil.which("true") or "true")
+    ci = {"COLLA_REQUIRE_PARTITION": "1", "PATH": str(project)}
+    status, printed = run_tests(project, SLOW_WITHOUT_ITS_PROGRAM, **ci)
+    assert status == 0, printed
+    status, printed = run_tests(project, SLOW_WITHOUT_ITS_PROGRAM, "--run-long", **ci)
+    assert status == 1 and "partition tests were skipped" in printed
 
 
 def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
