@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,11 @@ TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
 WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "managers", "worker", "workers"})
 # Never a whole name: too wide on their own, or kept for another concept (ARCHITECTURE.md).
 WORDS_NEVER_ALONE = WORDS_NEVER | {"state", "task", "host", "server", "misc", "common"}
+# What several modules may be called, since it means the same in each place: the core's side, the node's, the API's, the command's.
+NAMES_OF_ONE_MEANING = frozenset({
+    "__init__", "__main__", "communication", "computer", "data", "environment", "files", "members", "messages", "mounts",
+    "objects", "page", "passes", "replicas", "requests", "seat", "services",
+})  # fmt: skip
 FOLDERS = ("src", "tests", "benchmarks", "tools", "docs")
 
 
@@ -120,6 +126,12 @@ def test_names_say_what_a_thing_is(product_sources: list[Any]) -> None:
         if isinstance(node, ast.ClassDef) and badly_named(node.name)
     ]
     assert not modules + classes
+
+
+def test_a_name_of_a_module_means_one_thing(root: Path) -> None:
+    names = Counter(file.stem for file in (root / "src").rglob("*.py"))
+    shared = {name for name, count in names.items() if count > 1}
+    assert shared == NAMES_OF_ONE_MEANING, "give it another name, or add it if it means the same everywhere"
 
 
 def test_choosing_by_class_leaves_nothing_out(product_sources: list[Any]) -> None:

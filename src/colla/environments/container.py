@@ -1,7 +1,7 @@
 """The container environment: images that arrive as objects, run by the computer's Podman, or one at a time by Docker.
 
 A replica is a household (`household/`): containers with a writable root and the usual capabilities, inside a user namespace, in a
-network that leads nowhere. It is a process of the process environment that runs `household/runner.py`, so that listener, log and
+network that leads nowhere. It is a process of the process environment that runs `household/container_runner.py`, so that listener, log and
 recovery are the same as for any program; the containers themselves are found by their label whatever happened to that process.
 """
 
@@ -32,8 +32,8 @@ from colla.environments.container_engine import (
     run_command,
 )
 from colla.environments.container_image import MANIFEST, Image, read_image
-from colla.environments.household.files import WRITTEN_BYTES_MAX
-from colla.environments.household.network import PREFIX, names_of
+from colla.environments.household.inner_network import PREFIX, names_of
+from colla.environments.household.mounts import WRITTEN_BYTES_MAX
 from colla.environments.household.plan import (
     CONFIG_VARIABLE,
     DOOR,
@@ -336,7 +336,7 @@ class ContainerDriver:
             path.write_bytes(msgspec.json.encode(plan))
             limits = RUNNER_LIMITS if spec.kept else Limits(0, 0, 0)
             inner = runner_spec(
-                spec, "colla.environments.household.runner", {CONFIG_VARIABLE: str(path)}, limits
+                spec, "colla.environments.household.container_runner", {CONFIG_VARIABLE: str(path)}, limits
             )
             runner = await self._processes.launch(inner, place)
             with suppress(TimeoutError):  # Then the node asks again, or hears how the runner ended.

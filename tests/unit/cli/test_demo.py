@@ -15,12 +15,12 @@ import psutil
 import pytest
 from aiohttp import web
 
-from colla.cli.demo import measured, stage, watching
+from colla.cli.demo import measured, observations, stage
 from colla.cli.demo.asker import Asked, Plan, Target, body_digest
 from colla.cli.demo.computer import Order
 from colla.cli.demo.computers import Computer
 from colla.cli.demo.measured import Dark, RequestLog, Tally, quantile, tally
-from colla.cli.demo.watching import Moment, Timeline, changes, running
+from colla.cli.demo.observations import Moment, Timeline, changes, running
 from colla.client import types
 from colla.model.errors import CollaError
 
@@ -116,8 +116,8 @@ def test_changes_of_the_view(tmp_path: Path, samples: Any) -> None:
     moments = changes(before, now, here, 7.0)
     assert [(each.kind, each.about, each.service) for each in moments] == [
         ("absent", "vps", ""),
-        (watching.RUNNING, "", "site"),
-        (watching.MASTER_SEEN, "nas", "site"),
+        (observations.RUNNING, "", "site"),
+        (observations.MASTER_SEEN, "nas", "site"),
     ]
     assert "1 of 3 replicas, on nas" in moments[1].text and moments[0].at_s == 7.0
     assert changes(None, now, here, 7.0) == [] and changes(now, now, here, 7.0) == []
@@ -125,7 +125,7 @@ def test_changes_of_the_view(tmp_path: Path, samples: Any) -> None:
 
 async def test_a_wait_in_vain_tells_what_was_seen(tmp_path: Path, samples: Any) -> None:
     here = computers(tmp_path, "nas")
-    watcher = watching.Watcher(here["nas"], here, Timeline())
+    watcher = observations.Watcher(here["nas"], here, Timeline())
     with pytest.raises(CollaError, match="full number: not within 0 s") as raised:
         await watcher.until("full number", lambda view: True, 0.01)
     assert "does not answer" in raised.value.hint
@@ -138,7 +138,7 @@ async def test_a_wait_in_vain_tells_what_was_seen(tmp_path: Path, samples: Any) 
 
 def test_notices_are_heard_once_and_named(tmp_path: Path, samples: Any) -> None:
     here, timeline = computers(tmp_path, "nas"), Timeline()
-    watcher = watching.Watcher(here["nas"], here, timeline)
+    watcher = observations.Watcher(here["nas"], here, timeline)
     watcher._names = {"11" * 16: "site"}
     for at_s in (1.0, 2.0, 2.0, 1.0, 3.0):
         watcher._hear("vps", types.NoticeReport(at_s, "took_over", "masters", "11" * 16))

@@ -10,7 +10,7 @@ import oci
 import pytest
 
 from colla.environments.conformance.subject import replica_spec
-from colla.environments.household.files import Files, _ids, resolved
+from colla.environments.household.mounts import Files, _ids, resolved
 from colla.environments.household.plan import ALONE, programs_of, volume_name
 from colla.environments.protocol import EnvironmentFault
 from colla.model.service import Keeps, Mount, Program

@@ -2,5 +2,5 @@
 
 Every computer is a tree of real processes with its own data folder (`computer`), everything is done through the real
 commands and the real API, a separate process asks the services all the time (`asker`), and what is shown was measured
-(`watching`, `measured`). Nothing here imports the node.
+(`observations`, `measured`). Nothing here imports the node.
 """

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from colla.cli.demo.measured import APP, SITE, Act, Dark
+from colla.cli.demo.observations import MASTER_SEEN, TOOK_OVER, find, running
 from colla.cli.demo.stage import LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, Stage
-from colla.cli.demo.watching import MASTER_SEEN, TOOK_OVER, find, running
-from colla.cli.demo.writing import WIKI, write_through_deaths
+from colla.cli.demo.wiki_act import WIKI, write_through_deaths
 from colla.client.types import StatusReport, WhyReport
 from colla.model.errors import CollaError
 

@@ -22,7 +22,7 @@ import msgspec
 from colla.cli.demo.asker import REQUEST_TIMEOUT_S, Plan, Target, body_digest
 from colla.cli.demo.computers import Computer
 from colla.cli.demo.measured import APP, SITE, Act, Dark, RequestLog, Sentences
-from colla.cli.demo.watching import (
+from colla.cli.demo.observations import (
     TOLD_ABSENT,
     UNPLUGGED,
     Moment,

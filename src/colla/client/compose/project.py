@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.client import engine
+from colla.client.compose.containers import Image, ProgramReader, environment_of, image_of
 from colla.client.compose.document import Document, bad_compose
 from colla.client.compose.doors import NOT_HTTP, USUAL_HTTP, Doors
 from colla.client.compose.mounts import PRIVATE_FILE, Mounts
-from colla.client.compose.programs import Image, ProgramReader, environment_of, image_of
 from colla.client.compose.reading import (
     OWN_KEY,
     UNKNOWN,

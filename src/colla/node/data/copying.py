@@ -19,7 +19,7 @@ from colla.model.ids import NodeId, short
 from colla.model.keeping import PenBallot, Position
 from colla.node.data import wire
 from colla.node.data.seat import BROKEN_OFF, Seat, until_one_ends
-from colla.node.data.store import Planned, Version, compared
+from colla.node.data.versions import Planned, Version, compared
 from colla.node.data.wire import Line
 
 log = logging.getLogger(__name__)

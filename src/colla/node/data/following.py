@@ -23,7 +23,7 @@ from colla.model.ids import short
 from colla.model.keeping import PenBallot, Position
 from colla.node.data import wire
 from colla.node.data.seat import BROKEN_OFF, Seat, until_one_ends
-from colla.node.data.store import PageDamaged, Version, compared
+from colla.node.data.versions import PageDamaged, Version, compared
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from colla.model.keeping import (
 )
 from colla.node.chores import Chores
 from colla.node.data import wire
-from colla.node.data.store import EMPTY, PageDamaged, PageName, Planned, Ruined, Store, Version, failures
+from colla.node.data.versions import EMPTY, PageDamaged, PageName, Planned, Ruined, Store, Version, failures
 from colla.node.links import LinkStream
 
 log = logging.getLogger(__name__)

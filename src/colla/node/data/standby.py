@@ -30,7 +30,7 @@ from colla.environments.bridge.changes import (
 from colla.model.errors import CollaError
 from colla.model.ids import short
 from colla.node.data.seat import VERIFY_EVERY_S, Seat
-from colla.node.data.store import Store, Version, compared
+from colla.node.data.versions import Store, Version, compared
 from colla.node.durable_files import write_all
 
 log = logging.getLogger(__name__)

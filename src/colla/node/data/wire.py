@@ -24,7 +24,7 @@ from colla.environments.bridge.changes import Change, Entry, Gone, Malformed, Pa
 from colla.model.errors import UNDECODABLE
 from colla.model.ids import ServiceId
 from colla.model.keeping import Count, PenBallot, Position
-from colla.node.data.store import PageDamaged, Planned, Span, Store
+from colla.node.data.versions import PageDamaged, Planned, Span, Store
 from colla.node.links import LinkError, LinkStream
 
 DATA_STREAM = "data"

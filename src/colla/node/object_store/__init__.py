@@ -1,6 +1,6 @@
 """Objects on this computer's disk: `ObjectStore` keeps them, `transfer` gives them to other nodes and fetches them from there."""
 
-from colla.node.object_store.shelf import (
+from colla.node.object_store.chunk_store import (
     ChunkNotHeld,
     CorruptChunk,
     Damage,

@@ -54,7 +54,7 @@ from colla.model.manifest import (
 )
 from colla.model.sealing import TAG_BYTES, ContentCipher, UnsealError
 from colla.node.durable_files import disk_errors, forget_cached, remove_tree, write_all
-from colla.node.object_store.shelf import Shelf
+from colla.node.object_store.chunk_store import ChunkStore
 
 MARK_BYTES_MAX = 64 * 1024
 """A mark holds two paths; anything longer is not ours."""
@@ -85,17 +85,17 @@ class _Mark(msgspec.Struct, frozen=True):
 
 
 class Materialiser:
-    """Writes objects of one `Shelf` into folders; remembers them in `folder/materialised`."""
+    """Writes objects of one `ChunkStore` into folders; remembers them in `folder/materialised`."""
 
-    def __init__(self, shelf: Shelf) -> None:
-        self._shelf = shelf
-        self._marks = shelf.folder / "materialised"
+    def __init__(self, chunk_store: ChunkStore) -> None:
+        self._chunk_store = chunk_store
+        self._marks = chunk_store.folder / "materialised"
         self._locks = [threading.Lock() for _ in range(LOCKS)]
         self._boot = _boot()
 
     def open(self) -> None:
         """Remove what a crash left unfinished, and the marks of targets that are gone. Call once, first."""
-        with disk_errors(self._shelf.folder):
+        with disk_errors(self._chunk_store.folder):
             self._marks.mkdir(exist_ok=True)
             for path in sorted(self._marks.iterdir()):
                 mark = _read_mark(path)
@@ -110,7 +110,7 @@ class Materialiser:
         """Make `target` the folder (or the file) that the object is. See `ObjectStore.materialise`."""
         target = Path(os.path.abspath(target))  # noqa: PTH100 (keeps a link in the path a link)
         with self._lock_of(target), disk_errors(target):
-            manifest = self._shelf.manifest(object_id)
+            manifest = self._chunk_store.manifest(object_id)
             if bytes_max is not None and content_size(manifest) > bytes_max:
                 size = content_size(manifest)
                 raise CollaError(
@@ -187,14 +187,14 @@ class Materialiser:
 
     def _write_files(self, object_id: ObjectId, place: Path, read_only: bool, links: bool = False) -> None:
         mode = _READ_ONLY if read_only else _WRITABLE
-        chunks = _LastChunk(self._shelf)
-        manifest = self._shelf.manifest(object_id)
+        chunks = _LastChunk(self._chunk_store)
+        manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             _write_file(place, (chunks.read(Slice(chunk, 0, chunk.size)) for chunk in manifest.chunks), mode)
             return
         place.mkdir(mode=0o755)
         folders: dict[Path, None] = {place: None}
-        for folder in self._shelf.folders(object_id):
+        for folder in self._chunk_store.folders(object_id):
             for entry, slices in file_slices(folder):
                 path = place / entry.path
                 if path.parent not in folders:
@@ -212,7 +212,7 @@ class Materialiser:
         """Whether the target is exactly the object: no file missing, changed or added."""
         if not self._has_files(object_id, target, self._written_this_boot(object_id, target)):
             return False
-        manifest = self._shelf.manifest(object_id)
+        manifest = self._chunk_store.manifest(object_id)
         linked = (target / LINKS_NAME).is_file()
         there = sum(
             not (linked and Path(folder, name).is_symlink())
@@ -222,13 +222,13 @@ class Materialiser:
         return isinstance(manifest, FileManifest) or there == file_count(manifest)
 
     def _has_files(self, object_id: ObjectId, target: Path, unchanged_since_ns: int | None) -> bool:
-        manifest = self._shelf.manifest(object_id)
+        manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             size = content_size(manifest)
             return _are_intact([(target, size, None)], manifest.chunks, unchanged_since_ns)
         if target.is_symlink() or not target.is_dir():
             return False
-        for folder in self._shelf.folders(object_id):
+        for folder in self._chunk_store.folders(object_id):
             files = [(target / entry.path, entry.size, entry.executable) for entry in folder.entries]
             if not _are_intact(files, folder.chunks, unchanged_since_ns):
                 return False
@@ -278,15 +278,15 @@ def _taken(target: Path) -> CollaError:
 class _LastChunk:
     """Reads chunks through the store, keeping the last: consecutive small files share one."""
 
-    def __init__(self, shelf: Shelf) -> None:
-        self._shelf = shelf
+    def __init__(self, chunk_store: ChunkStore) -> None:
+        self._chunk_store = chunk_store
         self._id = ChunkId(bytes(KEY_BYTES))
         self._data = b""
 
     def read(self, piece: Slice) -> memoryview:
-        """The bytes of the slice. Raises `CollaError` as `Shelf.read`, `BadManifest`."""
+        """The bytes of the slice. Raises `CollaError` as `ChunkStore.read`, `BadManifest`."""
         if piece.chunk.id != self._id:
-            self._data, self._id = self._shelf.read(piece.chunk.id), piece.chunk.id
+            self._data, self._id = self._chunk_store.read(piece.chunk.id), piece.chunk.id
         if len(self._data) != piece.chunk.size:
             raise BadManifest("A chunk is not as long as the manifest says.")
         return memoryview(self._data)[piece.start : piece.end]
@@ -426,11 +426,11 @@ def cut_sealed(
 
 
 class SealedReader:
-    """Reads a sealed object of a shelf: its index first, then what `read` asks for, in order."""
+    """Reads a sealed object of a chunk store: its index first, then what `read` asks for, in order."""
 
-    def __init__(self, shelf: Shelf, manifest: FileManifest, cipher: ContentCipher) -> None:
-        """Raises as `Shelf.read`, and `BadManifest` for what is no sealed object, or not under this key."""
-        self._shelf = shelf
+    def __init__(self, chunk_store: ChunkStore, manifest: FileManifest, cipher: ContentCipher) -> None:
+        """Raises as `ChunkStore.read`, and `BadManifest` for what is no sealed object, or not under this key."""
+        self._chunk_store = chunk_store
         self._chunks = manifest.chunks
         self._cipher = cipher
         self._place = 0
@@ -459,7 +459,7 @@ class SealedReader:
         chunk = self._chunks[self._place]
         last = self._place == len(self._chunks) - 1
         try:
-            data = self._cipher.open(self._place, last, self._shelf.read(chunk.id))
+            data = self._cipher.open(self._place, last, self._chunk_store.read(chunk.id))
         except UnsealError as error:
             raise BadManifest(f"The object cannot be unsealed: {error}.", "not_unsealed") from None
         self._place += 1

@@ -1,6 +1,6 @@
 """The object store of a node: objects on this computer's disk, put together from files, read, written out and looked after.
 
-What an object is, is said in `colla.model.manifest`; see `Shelf` for what is on the disk and what a crash can do to
+What an object is, is said in `colla.model.manifest`; see `ChunkStore` for what is on the disk and what a crash can do to
 it: nothing.
 
 Only regular files become part of an object. A symbolic link is followed if it leads to a file inside the same folder,
@@ -61,6 +61,7 @@ from colla.model.manifest import (
 )
 from colla.model.sealing import CONTENT_KEY_BYTES, ContentCipher
 from colla.node.durable_files import disk_errors, unless_full
+from colla.node.object_store.chunk_store import ChunkNotHeld, ChunkStore, CorruptChunk, Damage, Holding
 from colla.node.object_store.materialiser import (
     Materialiser,
     SealedReader,
@@ -68,7 +69,6 @@ from colla.node.object_store.materialiser import (
     cut_sealed,
     write_unsealed,
 )
-from colla.node.object_store.shelf import ChunkNotHeld, CorruptChunk, Damage, Holding, Shelf
 
 JOBS_AT_ONCE = 4
 """Threads for puts, materialising and reads: more would only make the disk seek."""
@@ -267,17 +267,17 @@ def _give(pieces: Iterable[Piece], take: Take) -> None:
 class Journal:
     """The chunks of one put under way. Made by `Unfinished.begin`; used by one thread."""
 
-    def __init__(self, path: Path, shelf: Shelf, chunks: dict[ChunkId, None]) -> None:
+    def __init__(self, path: Path, chunk_store: ChunkStore, chunks: dict[ChunkId, None]) -> None:
         self.path = path
         self.running = False
-        self._shelf = shelf
+        self._chunk_store = chunk_store
         self._chunks = chunks
         self._descriptor = -1
 
     def add(self, chunk: ChunkId) -> None:
         """The chunk is about to be stored: it is needed from now on."""
         if chunk not in self._chunks:
-            self._shelf.need(chunk)
+            self._chunk_store.need(chunk)
             self._chunks[chunk] = None
             with disk_errors(self.path):
                 if self._descriptor < 0:
@@ -312,16 +312,16 @@ class Journal:
             self.path.unlink(missing_ok=True)
             self.path.with_name(self.path.name + KEY_SUFFIX).unlink(missing_ok=True)
         for chunk in self._chunks:
-            self._shelf.release(chunk)
+            self._chunk_store.release(chunk)
         self._chunks.clear()
 
 
 class Unfinished:
     """All journals of a store, in the folder `puts`. Thread-safe."""
 
-    def __init__(self, folder: Path, shelf: Shelf) -> None:
+    def __init__(self, folder: Path, chunk_store: ChunkStore) -> None:
         self._folder = folder
-        self._shelf = shelf
+        self._chunk_store = chunk_store
         self._lock = threading.Lock()
         self._journals: dict[str, Journal] = {}
 
@@ -336,8 +336,8 @@ class Unfinished:
                     continue
                 chunks = dict.fromkeys(_entries(path.read_bytes()))
                 for chunk in chunks:
-                    self._shelf.need(chunk)
-                self._journals[path.name] = Journal(path, self._shelf, chunks)
+                    self._chunk_store.need(chunk)
+                self._journals[path.name] = Journal(path, self._chunk_store, chunks)
         self.expire()
 
     def begin(self, what: str) -> Journal:
@@ -348,7 +348,7 @@ class Unfinished:
                 # The same put twice at once: the second has a journal of its own.
                 name = f"{name}-{time.time_ns()}"
             if name not in self._journals:
-                self._journals[name] = Journal(self._folder / name, self._shelf, {})
+                self._journals[name] = Journal(self._folder / name, self._chunk_store, {})
             journal = self._journals[name]
             journal.running = True
         return journal
@@ -394,9 +394,13 @@ class Put:
     """One put. Made on the loop, run on a thread: chunks go to the writers' threads, few at a time."""
 
     def __init__(
-        self, shelf: Shelf, unfinished: Unfinished, writers: ThreadPoolExecutor, on_progress: OnProgress
+        self,
+        chunk_store: ChunkStore,
+        unfinished: Unfinished,
+        writers: ThreadPoolExecutor,
+        on_progress: OnProgress,
     ) -> None:
-        self._shelf = shelf
+        self._chunk_store = chunk_store
         self._unfinished = unfinished
         self._writers = writers
         self._on_progress = on_progress
@@ -415,7 +419,7 @@ class Put:
         try:
             is_folder, files = scan(path, exclude)
             total_bytes = sum(file.size for file in files)
-            self._shelf.check_put(total_bytes)
+            self._chunk_store.check_put(total_bytes)
             key = journal.content_key(os.urandom(CONTENT_KEY_BYTES)) if sealed else b""
 
             def cut(take: Take) -> Built:
@@ -447,7 +451,7 @@ class Put:
                     "stopped", "The put was stopped.", "Put it again: it goes on where it stopped."
                 )
             journal.add(piece.id)
-            writing.append(self._writers.submit(self._shelf.add, piece.id, piece.data))
+            writing.append(self._writers.submit(self._chunk_store.add, piece.id, piece.data))
             if len(writing) > WRITES_WAITING_MAX:
                 writing.popleft().result()
             done_bytes = min(done_bytes + len(piece.data), total_bytes)
@@ -461,7 +465,7 @@ class Put:
             for future in writing:
                 # A failure came before; those still on their way must end before their chunks are released.
                 future.exception()
-        self._shelf.hold(built)
+        self._chunk_store.hold(built)
         return built
 
     def _report(self, done_bytes: int, total_bytes: int) -> None:
@@ -475,14 +479,14 @@ class Put:
 
 
 class ObjectStore:
-    """Made by `ObjectStore.open`. Methods raise `CollaError`; see `scan` and `shelf` for the codes."""
+    """Made by `ObjectStore.open`. Methods raise `CollaError`; see `scan` and `chunk_store` for the codes."""
 
-    def __init__(self, shelf: Shelf, materialiser: Materialiser, jobs: ThreadPoolExecutor) -> None:
+    def __init__(self, chunk_store: ChunkStore, materialiser: Materialiser, jobs: ThreadPoolExecutor) -> None:
         """Private: use `open`."""
-        self._shelf = shelf
+        self._chunk_store = chunk_store
         self._materialiser = materialiser
         self._jobs = jobs
-        self._unfinished = Unfinished(shelf.folder / "puts", shelf)
+        self._unfinished = Unfinished(chunk_store.folder / "puts", chunk_store)
         self._writers = ThreadPoolExecutor(WRITES_AT_ONCE, "colla-chunks")
         self._puts: dict[Put, None] = {}
         self._pinned: dict[ObjectId, int] = {}
@@ -499,13 +503,13 @@ class ObjectStore:
         def tell(damage: Damage) -> None:
             loop.call_soon_threadsafe(on_damage, damage)
 
-        shelf = Shelf(folder, quota_bytes, tell)
-        store = cls(shelf, Materialiser(shelf), ThreadPoolExecutor(JOBS_AT_ONCE, "colla-objects"))
+        chunk_store = ChunkStore(folder, quota_bytes, tell)
+        store = cls(chunk_store, Materialiser(chunk_store), ThreadPoolExecutor(JOBS_AT_ONCE, "colla-objects"))
 
         def open_all() -> None:
-            shelf.open()
+            chunk_store.open()
             store._unfinished.open()
-            shelf.sweep()
+            chunk_store.sweep()
             store._materialiser.open()
 
         try:
@@ -525,11 +529,11 @@ class ObjectStore:
     @property
     def quota_bytes(self) -> int:
         """What the owner gives to objects. Lowering it below what is held removes nothing, but nothing comes."""
-        return self._shelf.quota_bytes
+        return self._chunk_store.quota_bytes
 
     @quota_bytes.setter
     def quota_bytes(self, quota_bytes: int) -> None:
-        self._shelf.quota_bytes = quota_bytes
+        self._chunk_store.quota_bytes = quota_bytes
 
     async def put(
         self,
@@ -544,7 +548,7 @@ class ObjectStore:
         What is stored stays when the process ends, or the put is cancelled: putting the same path again goes on there.
         `sealed`: under a fresh content key, which is returned. `exclude` leaves files of a folder out.
         """
-        put = Put(self._shelf, self._unfinished, self._writers, on_progress)
+        put = Put(self._chunk_store, self._unfinished, self._writers, on_progress)
         running = asyncio.ensure_future(self._run(lambda: put.run(path, sealed, exclude)))
         self._puts[put] = None
         try:
@@ -562,27 +566,27 @@ class ObjectStore:
 
     def has(self, object_id: ObjectId) -> bool:
         """Whether the object is here whole, as far as is known without reading it."""
-        return self._shelf.is_complete(object_id)
+        return self._chunk_store.is_complete(object_id)
 
     def has_chunk(self, chunk: ChunkId) -> bool:
         """Whether the chunk is here."""
-        return self._shelf.has_chunk(chunk)
+        return self._chunk_store.has_chunk(chunk)
 
     def list_objects(self) -> list[Holding]:
         """All objects, whole or partial, by id; to be read only."""
-        return self._shelf.objects()
+        return self._chunk_store.objects()
 
     def total_bytes(self) -> int:
         """What the chunks take on the disk: shared ones count once."""
-        return self._shelf.present_bytes()
+        return self._chunk_store.present_bytes()
 
     async def manifest(self, object_id: ObjectId) -> Manifest:
         """The object's manifest. Raises `ChunkNotHeld`, `CorruptChunk`, `BadManifest`."""
-        return await self._run(lambda: self._shelf.manifest(object_id))
+        return await self._run(lambda: self._chunk_store.manifest(object_id))
 
     async def delete(self, object_id: ObjectId) -> bool:
         """Forget an object; chunks that others share stay. False if it was not here."""
-        return await self._run(lambda: self._shelf.delete(object_id))
+        return await self._run(lambda: self._chunk_store.delete(object_id))
 
     @contextlib.contextmanager
     def pinned(self, object_id: ObjectId) -> Iterator[None]:
@@ -607,23 +611,23 @@ class ObjectStore:
 
         def work() -> int:
             self._unfinished.expire()
-            return self._shelf.sweep()
+            return self._chunk_store.sweep()
 
         return await self._run(work)
 
     def chunks(self) -> list[ChunkId]:
         """All chunks that are here, sorted."""
-        return self._shelf.chunks()
+        return self._chunk_store.chunks()
 
     # -- reading ----------------------------------------------------------------------------------------------
 
     async def scrub_chunk(self, chunk: ChunkId) -> int:
         """Read a chunk from the disk and verify it; its length. Raises `ChunkNotHeld`, `CorruptChunk`."""
-        return await self._run(lambda: len(self._shelf.read(chunk, from_disk=True)))
+        return await self._run(lambda: len(self._chunk_store.read(chunk, from_disk=True)))
 
     async def read_chunk(self, chunk: ChunkId) -> bytes:
         """One chunk, verified. Raises `ChunkNotHeld`, `CorruptChunk`."""
-        return await self._run(lambda: self._shelf.read(chunk))
+        return await self._run(lambda: self._chunk_store.read(chunk))
 
     async def read(self, object_id: ObjectId, path: str = "") -> AsyncIterator[bytes]:
         """The content of a file object, or of the file `path` in a folder object, in pieces of ≤ 1 MiB.
@@ -640,10 +644,10 @@ class ObjectStore:
         """The content of a sealed single file, in pieces of ≤ 1 MiB. Raises as `read`, and `BadManifest`."""
 
         def begin() -> tuple[SealedReader, Iterator[bytes]]:
-            manifest = self._shelf.manifest(object_id)
+            manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
                 raise BadManifest("What is sealed must be a file object.", "not_unsealed")
-            reader = SealedReader(self._shelf, manifest, ContentCipher(key))
+            reader = SealedReader(self._chunk_store, manifest, ContentCipher(key))
             if reader.index.folder:
                 raise CollaError("not_a_file", "The object is a folder.")
             return reader, reader.read(reader.index.entries[0].size)
@@ -690,10 +694,10 @@ class ObjectStore:
         """
 
         def write(place: Path) -> None:
-            manifest = self._shelf.manifest(object_id)
+            manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
                 raise BadManifest("What is sealed must be a file object.", "not_unsealed")
-            write_unsealed(SealedReader(self._shelf, manifest, ContentCipher(key)), place, on_bytes)
+            write_unsealed(SealedReader(self._chunk_store, manifest, ContentCipher(key)), place, on_bytes)
 
         await self._run(
             lambda: self._materialiser.give(object_id, target, replace=replace, write=write if key else None)
@@ -711,22 +715,22 @@ class ObjectStore:
 
     async def begin_fetch(self, object_id: ObjectId) -> bool:
         """Keep from now on what arrives of the object, across restarts. True if nothing was known of it."""
-        return await self._run(lambda: self._shelf.begin(object_id))
+        return await self._run(lambda: self._chunk_store.begin(object_id))
 
     async def missing_chunks(self, object_id: ObjectId) -> list[Chunk]:
-        """What to fetch next (see `Shelf.missing`); empty when all is here."""
-        return await self._run(lambda: self._shelf.missing(object_id))
+        """What to fetch next (see `ChunkStore.missing`); empty when all is here."""
+        return await self._run(lambda: self._chunk_store.missing(object_id))
 
     async def add_chunk(self, piece: Piece) -> bool:
         """Make a verified piece durable. False if nobody needs it any more. Raises `QuotaExceeded`."""
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._writers, self._shelf.add, piece.id, piece.data)
+        return await loop.run_in_executor(self._writers, self._chunk_store.add, piece.id, piece.data)
 
     async def finish_fetch(self, object_id: ObjectId) -> Stored:
         """Declare the object whole. Raises `ObjectIncomplete`, `BadManifest`."""
 
         def finish() -> Stored:
-            holding = self._shelf.finish(object_id)
+            holding = self._chunk_store.finish(object_id)
             return Stored(object_id, holding.size, holding.files)
 
         return await self._run(finish)
@@ -735,12 +739,12 @@ class ObjectStore:
         return await asyncio.get_running_loop().run_in_executor(self._jobs, work)
 
     def _find(self, object_id: ObjectId, path: str) -> list[Slice]:
-        manifest = self._shelf.manifest(object_id)
+        manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             if path:
                 raise CollaError("no_such_file", "The object is a single file, not a folder.")
             return [Slice(chunk, 0, chunk.size) for chunk in manifest.chunks]
-        for folder in self._shelf.folders(object_id):
+        for folder in self._chunk_store.folders(object_id):
             for entry, slices in file_slices(folder):
                 if entry.path == path:
                     return slices

@@ -33,7 +33,7 @@ from colla.model.errors import UNDECODABLE
 from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest
 from colla.model.manifest import CHUNK_BYTES_MAX, BadManifest, Chunk, ChunkId, Piece
 from colla.node.links import LinkError, LinkStream
-from colla.node.object_store.shelf import (
+from colla.node.object_store.chunk_store import (
     ChunkNotHeld,
     CorruptChunk,
     FetchFailed,

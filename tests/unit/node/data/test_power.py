@@ -15,7 +15,7 @@ from seats import applied, file, three_homes
 
 from colla.core.contract.effects import FenceSeat
 from colla.environments.bridge.changes import Change, Gone
-from colla.node.data import seat, store
+from colla.node.data import seat, versions
 
 pytestmark = pytest.mark.skipif(bool(power.LACKING), reason=power.LACKING)
 
@@ -71,5 +71,5 @@ async def test_without_the_sync_it_would_not(tmp_path: Path) -> None:
 
 if __name__ == "__main__":
     if "careless" in sys.argv:
-        store.Store.sync = lambda self: None
+        versions.Store.sync = lambda self: None
     asyncio.run(write_for_ever(Path(sys.argv[1])))

@@ -26,9 +26,9 @@ from colla.environments.bridge.changes import (
     Pages,
 )
 from colla.model.keeping import NOWHERE
-from colla.node.data import store as stores
+from colla.node.data import versions as stores
 from colla.node.data import wire
-from colla.node.data.store import EMPTY, Ruined, Span, Store, Version, compared
+from colla.node.data.versions import EMPTY, Ruined, Span, Store, Version, compared
 
 ROOM = 1 << 30
 

@@ -29,9 +29,9 @@ from colla.node.object_store import (
     Progress,
     QuotaExceeded,
 )
-from colla.node.object_store import shelf as shelf_module
+from colla.node.object_store import chunk_store as chunk_store_module
 from colla.node.object_store import store as store_module
-from colla.node.object_store.shelf import Shelf
+from colla.node.object_store.chunk_store import ChunkStore
 from colla.node.object_store.store import PASS_S, RATE_BYTES_S_MAX, RATE_BYTES_S_MIN, Checked, Scrubber
 
 
@@ -282,14 +282,14 @@ async def test_a_chunk_that_the_disk_cannot_read_is_damage(
     def fail(path: Path, *, from_disk: bool) -> bytes:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(shelf_module, "read_whole", fail)
+    monkeypatch.setattr(chunk_store_module, "read_whole", fail)
     with pytest.raises(CorruptChunk):
         await store.manifest(stored.object)
     assert not store.has(stored.object)
 
 
 async def test_the_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shelf_module, "QUARANTINED_MAX", 2)
+    monkeypatch.setattr(chunk_store_module, "QUARANTINED_MAX", 2)
     store = await stores.open()
     for number in range(4):
         stored = await put_bytes(store, b"%d" % number)
@@ -632,9 +632,9 @@ async def interrupted(
     """A store whose put of `large` was killed in the middle, as the next process opens it."""
     store: ObjectStore = await stores.open()
     added = 0
-    real = Shelf.add
+    real = ChunkStore.add
 
-    def add(self: Shelf, chunk: Any, data: bytes) -> bool:
+    def add(self: ChunkStore, chunk: Any, data: bytes) -> bool:
         nonlocal added
         added += 1
         if added > 3:
@@ -642,9 +642,9 @@ async def interrupted(
         return real(self, chunk, data)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Shelf, "add", add)
+        patch.setattr(ChunkStore, "add", add)
         # A process that is killed neither releases chunks nor drops journals.
-        patch.setattr(Shelf, "release", lambda self, chunk: None)
+        patch.setattr(ChunkStore, "release", lambda self, chunk: None)
         patch.setattr(store_module.Unfinished, "end", lambda self, journal, goes_on: None)
         with pytest.raises(Killed):
             await store.put(large, sealed=sealed)
@@ -735,7 +735,7 @@ async def test_what_does_not_fit_the_disk_is_refused_before_it_is_stored(
 ) -> None:
     store = await stores.open()
     usage = type("Usage", (), {"free": 3_000_000 + 512 * 1024 * 1024})()
-    monkeypatch.setattr("colla.node.object_store.shelf.shutil.disk_usage", lambda folder: usage)
+    monkeypatch.setattr("colla.node.object_store.chunk_store.shutil.disk_usage", lambda folder: usage)
     with pytest.raises(CollaError) as caught:
         await store.put(large)
     assert caught.value.code == "disk_full"

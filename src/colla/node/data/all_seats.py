@@ -41,7 +41,7 @@ from colla.node.data import copying, wire
 from colla.node.data.following import Following, at_the_door
 from colla.node.data.seat import BROKEN_OFF, RUINED, Seat, Surroundings
 from colla.node.data.standby import LIVE, Standby
-from colla.node.data.store import Store, Version, compared
+from colla.node.data.versions import Store, Version, compared
 from colla.node.durable_files import sync_folder
 from colla.node.links import LinkStream
 

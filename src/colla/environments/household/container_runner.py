@@ -37,7 +37,7 @@ from colla.environments.container_engine import (
     pieces,
 )
 from colla.environments.container_image import Image
-from colla.environments.household import files, jail, network, plan, processes
+from colla.environments.household import inner_network, jail, mounts, plan, processes
 from colla.environments.protocol import EnvironmentFault, Exit
 from colla.environments.runtime import (
     Identity,
@@ -82,7 +82,7 @@ class Container:
         self.name = container_name(house.spec.replica, program.name)
         self.first: Identity | None = None
         """Its first process, from when its namespaces exist until its end."""
-        self.inside: network.Inside | None = None
+        self.inside: inner_network.Inside | None = None
         self.groups: processes.Groups | None = None
         self.written: Path | None = None
         """Where the engine has what it writes to its root."""
@@ -124,9 +124,9 @@ class Container:
             upper = (about["GraphDriver"]["Data"] or {}).get("UpperDir")
             self.written = Path(upper) if upper else await asyncio.to_thread(house.root_of, self.program.name)
             if not upper:
-                size_bytes = await asyncio.to_thread(files.size_of, [self.written], sys.maxsize)
+                size_bytes = await asyncio.to_thread(mounts.size_of, [self.written], sys.maxsize)
                 house.written_bytes_max += size_bytes
-        self.inside = network.Inside(self.first.pid, house.addresses.of[self.program.name])
+        self.inside = inner_network.Inside(self.first.pid, house.addresses.of[self.program.name])
         self._held.callback(self.inside.close)
         if not self.program.network_of:
             self.inside.plug_in()
@@ -364,10 +364,10 @@ class Household:
         self._place = Place(Path(told.place), Path(told.endpoint))
         self._programs = plan.programs_of(told.spec)
         self.containers = {program.name: Container(self, program, image) for program, image in self._programs}
-        self.addresses = network.Addresses([program for program, _ in self._programs])
+        self.addresses = inner_network.Addresses([program for program, _ in self._programs])
         self.ports, self._door = plan.ports_of(told.spec), plan.front_door(told.spec)
         self.front = self.containers[self._door.program] if self._door else None
-        self._in, self._out = network.Passage(), network.Passage()
+        self._in, self._out = inner_network.Passage(), inner_network.Passage()
         self.ways = [self._out.to(told.spec.group.ways, line) for line in told.way_lines if told.spec.group]
         self.written_bytes_max = told.written_bytes_max
         self.ending = asyncio.Event()
@@ -476,7 +476,7 @@ class Household:
         return f"nothing in the container {self._door.program} listens{where}"
 
     async def _begin(self) -> None:
-        network.make_switch(len(self.addresses.networks))
+        inner_network.make_switch(len(self.addresses.networks))
         if self.spec.kept:
             self._escort = escort = self._follow(self.spec.specification.keeps or Keeps())
             while not (self.ending.is_set() or await asyncio.to_thread(escort.until_laid, POLL_S)):
@@ -508,7 +508,7 @@ class Household:
                 plan.of_docker(self.plan, one.program, one.image, door),
             )
             return
-        folders = files.Files(
+        folders = mounts.Files(
             self.spec, self._place.scratch, plan.in_memory(self.spec.replica), self.first_id
         )
         more = {}
@@ -518,9 +518,9 @@ class Household:
             more["seccomp_profile_path"] = str(stricter)
         with self._still:
             for program, image in self._programs:
-                mounts = folders.mounts(program, self.addresses.files(program))
-                mounts += [files.bind(door, plan.DOOR, read_only=True)] if door else []
-                asked = plan.of_podman(self.plan, program, image, mounts, self.first_id)
+                mounted = folders.mounts(program, self.addresses.files(program))
+                mounted += [mounts.bind(door, plan.DOOR, read_only=True)] if door else []
+                asked = plan.of_podman(self.plan, program, image, mounted, self.first_id)
                 self.engine.call("POST", f"{LIBPOD}/containers/create", asked | more)
             folders.seed(self._programs, functools.cache(self.root_of))
 
@@ -546,7 +546,7 @@ class Household:
         }
         for listener, serve in ways_in.items():
             await asyncio.start_unix_server(
-                self._in.bounded(serve), sock=listener, backlog=network.CONNECTIONS_MAX
+                self._in.bounded(serve), sock=listener, backlog=inner_network.CONNECTIONS_MAX
             )
         if self.spec.group is None:
             return None
@@ -577,11 +577,11 @@ class Household:
         if port.protocol != "tcp" or find(port) not in told:
             await self._lead(port, (reader, writer))
 
-    async def _lead(self, port: Port, near: network.Streams) -> None:
+    async def _lead(self, port: Port, near: inner_network.Streams) -> None:
         container = self.containers[port.program]
         inside = container.inside
         if inside is not None and port.protocol == "udp":
-            await network.join_datagrams(
+            await inner_network.join_datagrams(
                 near, await inside.connect(inside.address, port.number, socket.SOCK_DGRAM)
             )
         elif inside is not None and (found := container.find(port)):
@@ -590,7 +590,7 @@ class Household:
             except ConnectionRefusedError:
                 container.listens.pop(port, None)
                 raise
-            await network.join(near, await asyncio.open_connection(sock=far))
+            await inner_network.join(near, await asyncio.open_connection(sock=far))
 
     # --- what all of them may use ------------------------------------------------------------------------
 
@@ -617,7 +617,7 @@ class Household:
         while True:
             await asyncio.sleep(WATCH_S)
             folders = [self._place.scratch, *(one.written for one in self.containers.values() if one.written)]
-            now = {folder: files.free_bytes(folder) for folder in folders}
+            now = {folder: mounts.free_bytes(folder) for folder in folders}
             filling = any(
                 free.get(folder, 0) - room > FILLING_SHARE * self.plan.written_bytes_max
                 for folder, room in now.items()
@@ -629,13 +629,13 @@ class Household:
 
     def _written_too_much(self, folders: Iterable[Path]) -> str:
         if (
-            files.size_of(folders, self.written_bytes_max) + files.nameless_bytes(self.pids())
+            mounts.size_of(folders, self.written_bytes_max) + mounts.nameless_bytes(self.pids())
             > self.written_bytes_max
         ):
             return f"it wrote more than {self.plan.written_bytes_max >> 20} MiB that are not kept: give it a volume"
         # The follower says when it keeps too much; this is for what that ignores.
         bytes_max = (self.spec.specification.keeps or Keeps()).bytes_max + self.plan.written_bytes_max
-        if self.spec.kept and files.size_of([Path(self.spec.kept)], bytes_max) > bytes_max:
+        if self.spec.kept and mounts.size_of([Path(self.spec.kept)], bytes_max) > bytes_max:
             return f"its volumes have more than {bytes_max >> 20} MiB"
         return ""
 

@@ -138,7 +138,7 @@ class Holding:
 class Holdings:
     """What the disk holds, in memory: chunks with their lengths, objects, and how many need each chunk. No input or output.
 
-    `Shelf` calls it under its lock and rebuilds it at every start. Invariant: `needed[chunk]` is the number of
+    `ChunkStore` calls it under its lock and rebuilds it at every start. Invariant: `needed[chunk]` is the number of
     objects that name the chunk plus the number of puts under way that do; the chunk may be removed only when it is 0.
     """
 
@@ -189,7 +189,7 @@ class Holdings:
         return [holding for holding in self.objects.values() if chunk in holding.chunks]
 
 
-class Shelf:
+class ChunkStore:
     """Keeps the disk and `Holdings` the same. Every method may raise `CollaError` (`disk_full`, `unreadable`, `disk_failed`)."""
 
     def __init__(self, folder: Path, quota_bytes: int, on_damage: Callable[[Damage], None]) -> None:
