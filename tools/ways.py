@@ -22,6 +22,7 @@ import ast
 import asyncio
 import contextlib
 import functools
+import gc
 import importlib
 import inspect
 import io
@@ -151,6 +152,8 @@ class Recorder:
                 # The node lives in the main thread, and asks its environments there; the command asks in its own.
                 if caller is not None and threading.current_thread() is not threading.main_thread():
                     self.requests.append(caller)
+        elif any(code is getattr(callback, "__code__", None) for callback in gc.callbacks):
+            return  # The garbage collector calls it, wherever it happens to run.
         elif what == "call":
             if frame not in self._live:
                 self._called(frame, code)

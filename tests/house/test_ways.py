@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import inspect
 import re
@@ -9,6 +10,8 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+
+from colla.node.links.endpoint import free_garbage_apart
 
 
 @pytest.fixture
@@ -29,6 +32,17 @@ def test_the_way_of_a_repair(tool: ModuleType, capsys: pytest.CaptureFixture[str
     told = capsys.readouterr().out.splitlines()
     assert [line.partition(":")[0] for line in told[:-1]] == files
     assert tool.main(["repair", "--most", str(len(files) - 1)]) == 1
+
+
+def test_what_the_garbage_collector_calls_answers_no_request(tool: ModuleType) -> None:
+    """It runs anywhere, so also in the HTTP server: now and then a deploy seemed to pass one file more."""
+    free_garbage_apart()
+    recorder = tool.Recorder()
+    recorder.begin()
+    recorder.on = True
+    exec(compile("collect(0)", tool.ANSWERS, "exec"), {"collect": gc.collect})
+    recorder.end()
+    assert recorder.answers == []
 
 
 ARCHITECTURE = (Path(__file__).parents[2] / "ARCHITECTURE.md").read_text("utf-8")
