@@ -5,7 +5,7 @@
 - `slow` tests run with `--run-long` only.
 - `partition` tests cut real processes from each other in network namespaces. They are skipped, with the reason,
   where namespaces do not work. With `COLLA_REQUIRE_PARTITION=1` (as `.ci/run` sets it where they do work) the run
-  fails if one of them was skipped (but for slow ones that nobody asked for), or if none ran.
+  fails if one of them was skipped, or if none ran; only being slow, or a `skipif` that names what else it lacks, excuses one.
 - `nat` tests are partition tests that need a router as well. Where namespaces work but routers do not (no iptables),
   they are skipped without turning the run red.
 - `cluster` tests and documents start real nodes. Under pytest-xdist they run in two rows beside each other; all that take
@@ -78,8 +78,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
-        watch = PartitionWatch(second_try=config.getoption("lf", False), long=config.getoption("--run-long"))
-        config.pluginmanager.register(watch, "partition-watch")
+        config.pluginmanager.register(PartitionWatch(config.getoption("lf", False)), "partition-watch")
     if config.getoption("--count"):
         config.pluginmanager.register(Counting(), "counting")
 
@@ -182,22 +181,22 @@ def why_no_routers() -> str:
 class PartitionWatch:
     """Turns a run red whose partition tests were left out. Lives where the reports arrive, in the first process."""
 
-    def __init__(self, *, second_try: bool, long: bool) -> None:
+    def __init__(self, second_try: bool) -> None:
         self.second_try = second_try
         """Only what failed is run: there need be no partition test among it."""
-        self.long = long
-        """The slow tests were asked for."""
         self.ran = 0
         self.skipped: list[str] = []
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if "partition" not in report.keywords or ("slow" in report.keywords and not self.long):
+        if "partition" not in report.keywords:
             return
         if report.when == "call" and not report.skipped:
             self.ran += 1
         elif report.skipped and not ("nat" in report.keywords and why_no_routers()):
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-            self.skipped.append(f"{report.nodeid}: {reason}")
+            lacks_a_program = report.when == "setup" and "skipif" in report.keywords
+            if not lacks_a_program and not reason.endswith("slow: run it with --run-long"):
+                self.skipped.append(f"{report.nodeid}: {reason}")
 
     @property
     def complaint(self) -> str:

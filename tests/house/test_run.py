@@ -27,11 +27,21 @@ import pytest
 def test_long():
     pass
 """
-SLOW_WITHOUT_ITS_PROGRAM = """
+WITHOUT_THEIR_PROGRAMS = """
 import pytest
 
 @pytest.mark.partition
 def test_both_sides_keep_the_service():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.skipif(True, reason="cc is not installed")
+def test_the_power_fails():
+    pass
+
+@pytest.mark.partition
+@pytest.mark.slow
+def test_long():
     pass
 
 @pytest.mark.partition
@@ -71,15 +81,14 @@ def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
     assert "1 skipped" in printed.splitlines()[-1], "pytest's counts end the output"
 
 
-def test_a_slow_partition_test_is_missed_only_by_who_asked_for_it(project: Path) -> None:
-    """pytest tells one reason of a skip, and that of the missing program comes first."""
+def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
     for program in ("unshare", "ip"):  # Namespaces seem to work, wherever this runs.
         (project / program).symlink_to(shutil.which("true") or "true")
-    ci = {"COLLA_REQUIRE_PARTITION": "1", "PATH": str(project)}
-    status, printed = run_tests(project, SLOW_WITHOUT_ITS_PROGRAM, **ci)
+    status, printed = run_tests(
+        project, WITHOUT_THEIR_PROGRAMS, COLLA_REQUIRE_PARTITION="1", PATH=str(project)
+    )
     assert status == 0, printed
-    status, printed = run_tests(project, SLOW_WITHOUT_ITS_PROGRAM, "--run-long", **ci)
-    assert status == 1 and "partition tests were skipped" in printed
+    assert "cc is not installed" in printed and "1 passed, 3 skipped" in printed
 
 
 def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
