@@ -22,12 +22,12 @@ from typing import Annotated, Any
 
 import msgspec
 
-from colla.client.building import NOT_TAKEN, built, gather
 from colla.client.compose import COMPOSE_NAMES
 from colla.client.frameworks import MIB, Build, Way, sign_of_writing, ways_of
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import unpack_image, volumes
 from colla.client.keeps import KeepsSettings, how_to_keep, keeps_of, overruled
+from colla.client.project_build import NOT_TAKEN, built, gather
 from colla.client.types import DeployRequest
 from colla.client.wheels import PackagesWanted, PythonSettings, Tell, bundle, packages_wanted
 from colla.model.errors import CollaError
@@ -163,7 +163,7 @@ def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: boo
     """The folder to store for a plan. What has to be built is built first, by its own tools, unless nothing of it may run here.
 
     A temporary folder needs the room that an image, or a program with its packages, takes (`TMPDIR` says where). `tell` hears what is
-    being done. Raises `CollaError`: `bad_image`, `not_built`, and as `wheels.bundle`, `building.built` and `engine.build_image`.
+    being done. Raises `CollaError`: `bad_image`, `not_built`, and as `wheels.bundle`, `project_build.built` and `engine.build_image`.
     """
     path, packages = plan.path, plan.packages
     if not may_build and (plan.build or plan.from_recipe):

@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from colla.client.building import gather
+from colla.client.project_build import gather
 from colla.model.errors import CollaError
 from colla.model.wheelhouse import FOLDER, WHEELS_MAX, LockedWheel, Target, write_lock
 from colla.uv_program import UV_HINT, find_uv

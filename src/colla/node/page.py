@@ -29,14 +29,14 @@ from colla.model.errors import CollaError
 from colla.node.api.routes import NodeParts, Route, answered, serve
 
 if TYPE_CHECKING:
-    from colla.node.dropped import Dropped
+    from colla.node.dropped_files import Dropped
 
 FILES: Final = Path(colla.__file__).parent / "page"
 API: Final = "/api/"
 DROPPED: Final = "dropped"
 """`PUT /api/dropped/ID/PATH` brings one file, `POST /api/dropped/ID` deploys what came."""
 SHELF: Final = "shelf"
-"""Below it: the apps of the shelf, and installing them (`node/installing.py`)."""
+"""Below it: the apps of the shelf, and installing them (`node/app_installer.py`)."""
 ASKING_HEADER: Final = "X-Colla-Page"
 TYPES: Final = {
     ".html": "text/html",
@@ -148,7 +148,7 @@ class Page:
     def _dropping(self) -> Dropped:
         if self._dropped is None:
             # Recognising what somebody deploys takes libraries that most nodes never need.
-            from colla.node.dropped import Dropped
+            from colla.node.dropped_files import Dropped
 
             self._dropped = Dropped(self._node)
         return self._dropped

@@ -20,7 +20,7 @@ import msgspec
 
 from colla.access.doorkeeper import listener_of
 from colla.access.gateway import ENTER_PATH, Door, Gateway, Page
-from colla.access.holding import Held
+from colla.access.held_bytes import Held
 from colla.access.house import HouseGateway
 from colla.access.interface import (
     LOOPBACK,

@@ -19,8 +19,8 @@ if sys.platform != "linux":
 
 from colla.environments.bridge import capture as capturing
 from colla.environments.bridge import changes, escort
+from colla.environments.bridge.touched_files import open_to_writes
 from colla.environments.bridge.tree import Ledger, Scope, Tree
-from colla.environments.bridge.watching import open_to_writes
 from colla.environments.conformance.node_side import NodeSide
 
 

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from colla.environments.bridge import changes, escort, wal, watching
+from colla.environments.bridge import changes, escort, touched_files, wal
 from colla.environments.bridge.capture import GIVEN_UP_MAX, Capture
 from colla.environments.bridge.changes import FILE, LINK, Cut, Entry, Frames, Gone, Malformed, Pages, encode
 from colla.environments.bridge.main import Room
@@ -107,7 +107,7 @@ def test_nothing_is_missed_whatever_happens_while_no_lock_is_held(captured, monk
 
 
 def test_where_the_kernel_watches_nothing_all_is_looked_at(captured, monkeypatch):
-    monkeypatch.setattr(watching._libc, "inotify_add_watch", lambda *_: -1)
+    monkeypatch.setattr(touched_files._libc, "inotify_add_watch", lambda *_: -1)
     for text in (b"one", b"two"):
         (captured.data / "note").write_bytes(text)
         assert captured.capture.cut()

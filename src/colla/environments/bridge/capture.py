@@ -41,7 +41,8 @@ from .changes import (
     is_path,
 )
 from .escort import FREEZE_S_MAX
-from .laying import IN_APP, note_journal
+from .laid_folders import IN_APP, note_journal
+from .touched_files import DOUBTED, MAPPED, OPEN, WRITTEN, Watch, dates_mapped_writes
 from .tree import (
     MISSING,
     SQLITE,
@@ -57,7 +58,6 @@ from .tree import (
     unless_missing,
 )
 from .wal import LONG_FRAMES, VERSIONS, WAL, Database, Head, Lost, page_bytes
-from .watching import DOUBTED, MAPPED, OPEN, WRITTEN, Watch, dates_mapped_writes
 
 TEND_S, TEND_LONG_S = 0.05, 0.01
 """How often databases are seen to while they are written, and while a WAL is about to start anew."""

@@ -27,7 +27,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
-from .watching import open_to_writes
+from .touched_files import open_to_writes
 
 FREEZE_S_MAX: Final = 1.0
 LAST_BATCH_S_MAX: Final = 120.0

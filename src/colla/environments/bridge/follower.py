@@ -1,6 +1,6 @@
 """The follower: a process beside the programs of a service that keeps data, and the only one of colla that touches their files.
 
-It speaks to the node as `changes` says and to its `escort`. First `laying`, then `capture`; this module says when. It remembers
+It speaks to the node as `changes` says and to its `escort`. First `laid_folders`, then `capture`; this module says when. It remembers
 nothing from one connection to the next, and while no node is connected it neither reads nor locks anything. Standard library only.
 """
 
@@ -38,7 +38,7 @@ from .changes import (
 )
 from .escort import Kept
 from .fence import fence_in, filter_calls
-from .laying import Laying
+from .laid_folders import Laying
 from .tree import Known, Ledger, Scope, Tree, shown
 
 ENDED: Final = 0

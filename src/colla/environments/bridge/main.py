@@ -4,7 +4,7 @@ It is started as `python -I -S -c START FOLDER CONFIG_FD REPLICA` (`sandbox.star
 what must outlive the environment's own program: the listener, the log and the notes about what happened. So a replica
 goes on, and its end is known, whatever happens to the environment or the agent. It
 
-- accepts on the inherited Unix listener and copies bytes to where the program listens (`finding`),
+- accepts on the inherited Unix listener and copies bytes to where the program listens (`port_finder`),
   since inside a network namespace nobody else reaches those (a program that takes LISTEN_FDS accepts itself);
 - opens a port of the loopback for each thing that the program may reach (`Way`);
 - writes the program's lines to two log segments of bounded size, numbered and dated;
@@ -41,7 +41,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from .finding import Finder
+from .port_finder import Finder
 
 CONNECTIONS_MAX = 512
 """Beyond it, connections wait in the listener's queue."""

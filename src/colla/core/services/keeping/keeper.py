@@ -38,7 +38,6 @@ from colla.core.contract.setting import Setting
 from colla.core.contract.time import GRAIN_S, NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.services.keeping import rules, seating
-from colla.core.services.keeping.asking import ASKS, Asking
 from colla.core.services.keeping.messages import (
     Charter,
     DataAnswer,
@@ -52,9 +51,10 @@ from colla.core.services.keeping.messages import (
     PenRefusal,
     Standing,
 )
+from colla.core.services.keeping.pen_claim import ASKS, Asking
+from colla.core.services.keeping.pen_holder import Writing
 from colla.core.services.keeping.requests import HandOverData, HoldProgram
 from colla.core.services.keeping.seat import CELL_PREFIX, PenCell, Seat
-from colla.core.services.keeping.writing import Writing
 from colla.core.services.replicas import ProgramPhase
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import NodeId, ServiceId

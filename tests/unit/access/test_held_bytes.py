@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from patience import eventually
 
-from colla.access.holding import AHEAD_MAX, Held
+from colla.access.held_bytes import AHEAD_MAX, Held
 from colla.model.errors import CollaError
 
 

@@ -37,9 +37,9 @@ from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.model.errors import CollaError
 from colla.node.api.routes import Call, NodeParts
 from colla.node.api.services import deploy
+from colla.node.app_installer import Installed, Installing, said_by
 from colla.node.durable_files import disk_errors
 from colla.node.files import PutOrder, is_left_out
-from colla.node.installing import Installed, Installing, said_by
 
 FOLDER: Final = "dropped"
 FILES_MAX: Final = 20_000

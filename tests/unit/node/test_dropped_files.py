@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from colla.model.errors import CollaError
-from colla.node import dropped
-from colla.node.dropped import Dropped, recognise
+from colla.node import dropped_files
+from colla.node.dropped_files import Dropped, recognise
 
 HEAP = "0123abcd-0000"
 
@@ -83,8 +83,8 @@ def names_below(folder: Path) -> list[str]:
 
 
 async def test_what_is_dropped_is_bounded(taking: Dropped, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dropped, "FILES_MAX", 2)
-    monkeypatch.setattr(dropped, "BYTES_MAX", 8)
+    monkeypatch.setattr(dropped_files, "FILES_MAX", 2)
+    monkeypatch.setattr(dropped_files, "BYTES_MAX", 8)
     await taking.take(HEAP, ["a"], pieces(b"1234"))
     with pytest.raises(CollaError, match="GiB"):
         await taking.take(HEAP, ["b"], pieces(b"1234", b"5"))
