@@ -20,6 +20,7 @@ from colla.cli.command import (
 )
 from colla.cli.output import count_text, list_text, moment_text
 from colla.client.client import Client
+from colla.client.dotenv import parse_literal_dotenv
 from colla.client.types import ServiceReport, WrittenAnswer
 from colla.model.errors import CollaError
 from colla.model.service import check_secret_name
@@ -171,18 +172,7 @@ def _trimmed(text: str) -> str:
 
 
 def _parse_env(text: str, path: Path) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for number, line in enumerate(text.splitlines(), 1):
-        line = line.strip().removeprefix("export ")
-        if not line or line.startswith("#"):
-            continue
-        name, equals, value = line.partition("=")
-        if not equals:
-            raise CollaError("unreadable", f"Line {number} of {path} is not NAME=VALUE.")
-        value = value.strip()
-        if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
-            value = value[1:-1]
-        found[check_secret_name(name.strip())] = value
+    found = {check_secret_name(name): value for name, value in parse_literal_dotenv(text, str(path)).items()}
     if not found:
         raise CollaError("unreadable", f"{path} has no line NAME=VALUE.")
     return found

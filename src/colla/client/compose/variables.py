@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from colla.client.compose.reading import Reading, Table, Unfit, pairs
+from colla.client.dotenv import parse_dotenv
 from colla.client.types import Question
 from colla.model.service import SECRET_MARK, is_secret_name, secret_mark
 
@@ -50,11 +51,6 @@ _OWN_KEY: Final = re.compile(
     r"((APP|DJANGO|FLASK)_)?SECRET_KEY(_BASE)?|\w*(JWT|SESSION|COOKIE|NEXTAUTH)_SECRET"
 )
 _USE: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)(:?[-?+]|(?=\}))|(\{))", re.ASCII)
-_LINE: Final = re.compile(
-    r"""^[ \t]*(?:export[ \t]+)?([\w.\[\]-]+)[ \t]*[=:](?:[ \t]*"((?:\\.|[^"\\])*)"|[ \t]*'((?:\\'|[^'])*)'|([^\n]*))""",
-    re.MULTILINE | re.DOTALL,
-)
-_ESCAPED: Final = {"n": "\n", "r": "\r", "t": "\t", "$": "$$", '"': '"', "\\": "\\"}
 _OF_THE_SHELL: Final = {"PWD": ".", "HOME": "~"}
 """As they begin the paths of volumes."""
 
@@ -131,16 +127,8 @@ class Variables:
         def earlier(name: str) -> str | None:
             return found.get(name) if name in found and name not in self._given else self.value(name)
 
-        for line in _LINE.finditer(content):
-            name, double, single, bare = line.groups()
-            if single is not None:
-                found[name] = single.replace("\\'", "'")
-                continue
-            if double is not None:
-                said = re.sub(r"\\(.)", lambda one: _ESCAPED.get(one[1], one[0]), double)
-            else:
-                said = re.split(r"\s#", bare)[0].strip()
-            found[name] = self.clear(self._settled(said, earlier, 0))
+        for name, value, interpolate in parse_dotenv(content):
+            found[name] = self.clear(self._settled(value, earlier, 0)) if interpolate else value
         return found
 
     def settled(self, said: str) -> str:
