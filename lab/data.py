@@ -1,6 +1,6 @@
 """Services that keep data, on whole cores: random faults aimed at the pen, and how long a death keeps people waiting.
 
-make chaos-data ARGS="--count 20000 --budget 1h"
+make chaos-volumes ARGS="--count 20000 --budget 1h"
 python -m lab failover
 """
 

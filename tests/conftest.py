@@ -1,15 +1,13 @@
-"""What all tests share: markers, options, Hypothesis' profiles, and what a run must not leave out.
+"""Shared pytest configuration: markers, tiers, Hypothesis profiles, timeouts and scheduling.
 
-- `quick` tests answer within a minute whether a change broke something obvious (tests/support/quick.py says which).
-- `thorough` tests are left to `make thorough` by a plain `make test` (tests/support/thorough.py says which).
-- `slow` tests run with `--run-long` only.
-- `partition` tests cut real processes from each other in network namespaces. They are skipped, with the reason,
-  where namespaces do not work. With `COLLA_REQUIRE_PARTITION=1` (as `.ci/run` sets it where they do work) the run
-  fails if one of them was skipped, or if none ran; only being slow, or a `skipif` that names what else it lacks, excuses one.
-- `nat` tests are partition tests that need a router as well. Where namespaces work but routers do not (no iptables),
-  they are skipped without turning the run red.
-- `cluster` tests and documents start real nodes. Under pytest-xdist they run in two rows beside each other; all that take
-  the usual ports or the container engine stand in the same one.
+Every test belongs to one tier (see tests/support/tiers.py). A test without a tier marker is `standard`.
+
+- `cluster` tests start real nodes. Under pytest-xdist they use two workers. All tests that need the default
+  ports or the container engine run one after another on the same worker.
+- `partition` tests separate real processes with network namespaces, and are skipped where namespaces do not
+  work. With `COLLA_REQUIRE_PARTITION=1` the run fails if none of them ran, or if one was skipped for any
+  reason other than its tier or a `skipif` for a missing program.
+- `nat` tests are partition tests that also need iptables. Skipping them does not fail such a run.
 """
 
 from __future__ import annotations
@@ -23,7 +21,6 @@ import subprocess
 import sys
 from collections.abc import Generator
 from functools import cache
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -31,16 +28,14 @@ import pytest
 import pytest_timeout
 from hypothesis import settings
 from patience import LOOK_S_MAX, Patience
-from quick import Counting, has_quick, is_quick
-from thorough import is_thorough
+from tiers import TIERS, tier_of
 
 MARKERS = (
     "cluster: starts real nodes",
-    "partition: cuts real processes from each other in network namespaces; is a cluster test too",
-    "nat: needs a router in a network namespace; is a partition test too",
-    "quick: one of those that answer within a minute; given by tests/support/quick.py",
-    "thorough: left out by a plain `make test`, run by `make thorough`; given by tests/support/thorough.py",
-    "slow: takes minutes; runs with --run-long",
+    "partition: separates real processes with network namespaces; implies cluster",
+    "nat: needs a NAT router in a network namespace; implies partition",
+    "extended: runs in `make test-extended` and .ci/run, but not in `make test`",
+    "nightly: runs in `make test-nightly` and .ci/nightly only",
 )
 APART = tuple(
     f"tests/cluster/test_{name}.py"
@@ -49,28 +44,30 @@ APART = tuple(
         *("communication", "damage", "files", "shares", "who_asks"),
     )
 )
-"""Their nodes live in network namespaces, or on ports that the system chooses: they go on beside the other tests that start nodes."""
+"""These files use network namespaces or ephemeral ports, so they can run beside other cluster tests."""
 ONE_AFTER_ANOTHER = ("tests/cluster/", "tests/house/test_documentation.py", "tests/house/test_reference.py")
-"""Where tests may start real nodes (they carry the marker `cluster`)."""
+"""The paths whose tests may start real nodes. Those tests carry the `cluster` marker."""
+NIGHTLY_SKIP_REASON = "nightly test: run it with --tier nightly or --tier all"
 PROBE_TIMEOUT_S = 10
-# A pair of linked interfaces in a network namespace of one's own is what every partition test is made of.
+# Every partition test needs to create a veth pair in a private network namespace.
 NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 
-# No node that a test starts asks the router of who runs the tests for a port.
+# Nodes started by tests must not request port mappings from the developer's router.
 os.environ["COLLA_ROUTER"] = "off"
 
 settings.register_profile("people", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "people")
 
-# Invitations are the same whether or not somebody has made a bundle in this checkout.
+# Invites must not depend on whether `make bundle` has been run in this checkout.
 os.environ["COLLA_BUNDLE"] = ""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--run-long", action="store_true", help="run the tests marked slow as well")
     parser.addoption(
-        "--count", action="store_true", help="write down which tests take long: they are not quick"
+        "--tier",
+        choices=(*TIERS, "all"),
+        help="run only the tests of this tier (default: run standard and extended tests, skip nightly tests)",
     )
 
 
@@ -79,24 +76,16 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(PartitionWatch(config.getoption("lf", False)), "partition-watch")
-    if config.getoption("--count"):
-        config.pluginmanager.register(Counting(), "counting")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Reading all tests takes as long as running the quick ones."""
-    path = collection_path.relative_to(config.rootpath).as_posix()
-    return True if config.getoption("markexpr") == "quick" and not has_quick(path) else None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    tier = config.getoption("--tier")
+    if tier in TIERS:
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
     for item in items:
-        if is_quick(item.nodeid):
-            item.add_marker(pytest.mark.quick)
-        if is_thorough(item):
-            item.add_marker(pytest.mark.thorough)
-        if item.get_closest_marker("slow") and not config.getoption("--run-long"):
-            item.add_marker(pytest.mark.skip(reason="slow: run it with --run-long"))
+        if tier is None and tier_of(item) == "nightly":
+            item.add_marker(pytest.mark.skip(reason=NIGHTLY_SKIP_REASON))
         partition = item.get_closest_marker("partition")
         if partition and (why := why_no_namespaces()):
             item.add_marker(pytest.mark.skip(reason=f"no network namespaces here: {why}"))
@@ -105,13 +94,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests and all that they import stay to the end: the collector need not look through them again and again."""
+    """Exclude the collected tests and their imports from garbage collection; they live until the end."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
-    """A test's limit is there for what hangs: it has patience with a busy computer, and tells where all tasks wait."""
+    """Replace pytest-timeout's timer with one that discounts CPU and disk contention.
+
+    The timeout only exists to end a hung test. When it expires, the stacks of all asyncio tasks are printed.
+    """
     patience = Patience(settings.timeout)
 
     def look(signum: int, frame: FrameType | None) -> None:
@@ -135,9 +127,9 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Two processes for all tests that start nodes, and one process per file for the others.
+    """Run cluster tests on two workers, and distribute all other tests by file.
 
-    xdist's own groups do not work with pytest 9.2, whose items no longer take the name that xdist gives them.
+    `xdist_group` does not work with pytest 9.2, which ignores the node ids that xdist assigns.
     """
     from xdist.scheduler import LoadScopeScheduling
 
@@ -158,7 +150,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 @cache
 def why_no_namespaces() -> str:
-    """Why partition tests cannot run here, or "" if they can."""
+    """Return the reason why partition tests cannot run on this machine, or "" if they can."""
     for program in ("unshare", "ip"):
         if shutil.which(program) is None:
             return f"`{program}` is not installed (apt install util-linux iproute2)"
@@ -170,7 +162,7 @@ def why_no_namespaces() -> str:
 
 @cache
 def why_no_routers() -> str:
-    """Why `nat` tests cannot run where namespaces work, or "" if they can."""
+    """Return the reason why `nat` tests cannot run although namespaces work, or "" if they can."""
     from namespaces import IPTABLES, nat_program
 
     if nat_program():
@@ -179,11 +171,11 @@ def why_no_routers() -> str:
 
 
 class PartitionWatch:
-    """Turns a run red whose partition tests were left out. Lives where the reports arrive, in the first process."""
+    """A plugin that fails the run if partition tests were skipped. It runs in the xdist controller."""
 
     def __init__(self, second_try: bool) -> None:
         self.second_try = second_try
-        """Only what failed is run: there need be no partition test among it."""
+        """Whether this run only repeats failed tests, which need not include a partition test."""
         self.ran = 0
         self.skipped: list[str] = []
 
@@ -195,12 +187,12 @@ class PartitionWatch:
         elif report.skipped and not ("nat" in report.keywords and why_no_routers()):
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
             lacks_a_program = report.when == "setup" and "skipif" in report.keywords
-            if not lacks_a_program and not reason.endswith("slow: run it with --run-long"):
+            if not lacks_a_program and not reason.endswith(NIGHTLY_SKIP_REASON):
                 self.skipped.append(f"{report.nodeid}: {reason}")
 
     @property
     def complaint(self) -> str:
-        """What is wrong with this run, or ""."""
+        """The reason why this run must fail, or "" if there is none."""
         if self.skipped:
             return "network namespaces work here, but partition tests were skipped:\n  " + "\n  ".join(
                 self.skipped
@@ -214,7 +206,7 @@ class PartitionWatch:
         if self.complaint and session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
-    @pytest.hookimpl(wrapper=True, tryfirst=True)  # So it stands below the list of skips, where people look.
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after the long list of skips.
     def pytest_terminal_summary(
         self, terminalreporter: pytest.TerminalReporter
     ) -> Generator[None, None, None]:

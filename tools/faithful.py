@@ -1,4 +1,4 @@
-"""`make faithful`: each app of a catalogue is started with stub images and compared with its file (`tests/support/templates.py`).
+"""`make test-compose`: each app of a catalogue is started with stub images and compared with its file (`tests/support/templates.py`).
 
 Each verdict is written down at once. A later run tries only what has not been found faithful, or the apps that are named.
 """

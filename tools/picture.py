@@ -1,4 +1,4 @@
-"""`make picture`: the README's loop and the screenshots of the docs, from a real group of three.
+"""`make screenshots`: the README's loop and the screenshots of the docs, from a real group of three.
 
 The loop is what Chromium showed, at the speed at which it did. The strip below it is drawn here, from what somebody sent to the
 wiki meanwhile and when that was confirmed; if a sentence is lost, or writing does not go on in time, there is no loop.

@@ -483,7 +483,7 @@ def main() -> int:
         add_new_benchmarks()
     used = [region["name"] for page in pages() for region in REGION.finditer(page.read_text("utf-8"))]
     problems = [
-        f"no page has the part {name!r}: run `make reference`"
+        f"no page has the part {name!r}: run `make docs`"
         for name in (*PARTS, *benchmark_parts())
         if name not in used
     ]
@@ -495,14 +495,12 @@ def main() -> int:
             problems.append(f"{page.relative_to(ROOT)}: {error}")
             continue
         if new != text and options.check:
-            problems.append(f"{page.relative_to(ROOT)} is out of date: run `make reference`")
+            problems.append(f"{page.relative_to(ROOT)} is out of date: run `make docs`")
         elif new != text:
             page.write_text(new, "utf-8")
     if environment_openapi.STORED.read_text("utf-8") != (document := environment_openapi.text()):
         if options.check:
-            problems.append(
-                f"{environment_openapi.STORED.relative_to(ROOT)} is out of date: run `make reference`"
-            )
+            problems.append(f"{environment_openapi.STORED.relative_to(ROOT)} is out of date: run `make docs`")
         else:
             environment_openapi.STORED.write_text(document, "utf-8")
     for problem in problems:

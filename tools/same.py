@@ -1,4 +1,4 @@
-"""Proves that a change of the code changes nothing that nodes do: `make same REV=…`.
+"""Proves that a change of the code changes nothing that nodes do: `make trace-diff REV=…`.
 
 Runs the same simulations in two versions, the working tree as it is now and a commit, and compares the hashes of all that their nodes
 did, step by step (`tools/recorder.py` says what counts). The first difference is shown with its step: when, on which computer, on
@@ -262,7 +262,7 @@ def heading(step: dict[str, Any] | None) -> str:
 
 def main() -> int:
     """0: the same. 1: a difference. 2: it could not be compared."""
-    parser = argparse.ArgumentParser(prog="make same", description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="make trace-diff", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("revision", nargs="?", default="HEAD", help="the commit to compare with")
     parser.add_argument("--quick", action="store_true", help="a selection of about a minute")
     parser.add_argument("--seeds", type=int, help=f"of chaos; usually {SEEDS}, or {SEEDS_QUICK} with --quick")

@@ -20,7 +20,7 @@ NODE = shutil.which("node") or ""
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.skipif(not NODE, reason="Node.js is not installed"),
 ]
 

@@ -128,6 +128,7 @@ async def test_only_whom_the_owner_names_gets_a_service(
     assert "looks after services" in await colla(owner, "deploy", str(folder))
 
 
+@pytest.mark.extended
 async def test_one_lie_ends_no_service(tmp_path: Path, pair: tuple[Computer, Computer]) -> None:
     owner, liar = pair
     await deploy(owner, site(tmp_path), "shop", 1)

@@ -19,6 +19,7 @@ MESSAGES, EVENTS = 50, 200
 TOPIC = "shop.orders"
 
 
+@pytest.mark.extended
 async def test_who_was_away_has_everything_soon(tmp_path: Path) -> None:
     """50 messages, 200 events, a changed and a renamed service, in order, each once."""
     first, second, away = computers = await make_group(tmp_path, "hashing", 3)

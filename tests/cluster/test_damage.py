@@ -16,7 +16,7 @@ from colla.client import types
 from colla.model.errors import CollaError
 from colla.node.settings import KeptSettings
 
-pytestmark = [pytest.mark.cluster]
+pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 
 
 @pytest.fixture

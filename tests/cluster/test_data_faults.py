@@ -23,7 +23,7 @@ from patience import eventually
 from colla.model.keeping import Writes
 from colla.model.service import Keeps
 
-pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(300)]
 both_ways = pytest.mark.parametrize("writes", ["consistent", "available"])
 
 
@@ -96,6 +96,7 @@ async def test_the_writers_computer_dies(tmp_path: Path, writes: Writes, journal
         assert not death.lost_s
 
 
+@pytest.mark.extended
 @both_ways
 async def test_an_update_a_drain_and_goodbyes_until_one_is_left(tmp_path: Path, writes: Writes) -> None:
     async with wiki(tmp_path, writes) as (town, writer):
@@ -140,6 +141,7 @@ async def test_a_seat_dies_and_another_computer_gets_it(tmp_path: Path, writes: 
         assert await town.writer(3) is writer
 
 
+@pytest.mark.extended
 async def test_the_writers_home_is_cut_off_and_says_so(tmp_path: Path) -> None:
     async with wiki(tmp_path, "consistent") as (town, writer):
         town.network.cut([writer.name])

@@ -15,7 +15,7 @@ from colla.client import types
 from colla.core.contract.bounds import Config
 from colla.model.errors import CollaError
 
-pytestmark = [pytest.mark.cluster]
+pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 FULL = "This computer's disk is full"
 
 

@@ -103,7 +103,7 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Compute
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 @pytest.mark.parametrize("attic", ["container"], indirect=True)

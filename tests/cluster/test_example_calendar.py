@@ -16,6 +16,7 @@ from example_folders import DirectDoor, copied, deployed, endpoint_of, with_pack
 from patience import eventually
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.cluster,
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]

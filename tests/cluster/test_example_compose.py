@@ -21,7 +21,7 @@ from colla.client import types
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.extended,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
 ]

@@ -22,7 +22,7 @@ PLAYER = FOLDER / "stream" / "node_modules" / "hls.js"
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed"),
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
     pytest.mark.skipif(not PLAYER.is_dir(), reason="npm install was not run in examples/stream"),

@@ -230,7 +230,10 @@ async def test_what_is_sealed_opens_for_its_recipients_only(trio: list[Computer]
     assert digest_of(tmp_path / "for-carl") == digest_of(secret)
 
 
-@pytest.mark.parametrize("mebibytes", [64, pytest.param(1024, marks=pytest.mark.slow)], ids=["64MiB", "1GiB"])
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "mebibytes", [64, pytest.param(1024, marks=pytest.mark.nightly)], ids=["64MiB", "1GiB"]
+)
 async def test_an_object_survives_any_two_holders_during_and_after_the_put(
     five: list[Computer], tmp_path: Path, mebibytes: int
 ) -> None:
@@ -275,7 +278,7 @@ async def _begun(computers: list[Computer]) -> list[Computer] | None:
     return found if len(found) >= 2 else None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_put_goes_on_after_its_node_and_its_client_were_killed(
     alone: list[Computer], tmp_path: Path
 ) -> None:
@@ -351,7 +354,7 @@ async def test_a_full_disk_is_refused_clearly(trio: list[Computer], tmp_path: Pa
     assert await report_of(trio[0], "too-large") is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_who_comes_later_can_open_what_is_sealed_for_the_group(
     alone: list[Computer], tmp_path: Path
 ) -> None:

@@ -160,7 +160,7 @@ async def streamlit_writes(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "php")) for name in QUICKSTARTS]
+    "name", [pytest.param(name, marks=[pytest.mark.nightly] * (name != "php")) for name in QUICKSTARTS]
 )
 def test_a_quickstart_runs(
     attic: Computer, name: str, cache: pytest.Cache, monkeypatch: pytest.MonkeyPatch
@@ -175,14 +175,14 @@ def test_a_quickstart_runs(
         asyncio.run(streamlit_writes(result.stdout))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_gunicorn_listens_before_it_fails(attic: Computer, cache: pytest.Cache, tmp_path: Path) -> None:
     folder = shutil.copytree(quickstart("flask", cache), tmp_path / "late", symlinks=True)
     result = deploy(attic, folder, {"hello.py": "import requests\n" + FLASK})
     assert result.exit_code == 1 and "does not start: the Python module requests is missing" in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_successor_has_its_packages_ahead(cache: pytest.Cache, tmp_path: Path) -> None:
     folder = quickstart("flask", cache)
     group = asyncio.run(make_group(tmp_path, "hashing", 2, ("process",)))
@@ -266,7 +266,7 @@ ALWAYS = ("module", "architecture", "read-only")
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name not in ALWAYS)) for name in BROKEN]
+    "name", [pytest.param(name, marks=[pytest.mark.nightly] * (name not in ALWAYS)) for name in BROKEN]
 )
 def test_the_cause_and_the_next_step_are_said(attic: Computer, tmp_path: Path, name: str) -> None:
     files, said = BROKEN[name]
@@ -329,12 +329,12 @@ def test_on_one_computer_the_version_before_is_brought_back(attic: Computer, tmp
     assert "started again" in update_fails(attic, tmp_path / "shop")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_so_is_one_that_keeps_data(attic: Computer, tmp_path: Path) -> None:
     assert "started again" in update_fails(attic, tmp_path / "diary", "--keep", ".")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_what_is_proposed_helps(attic: Computer, tmp_path: Path, cache: pytest.Cache) -> None:
     files = {"app.py": "import os; open(os.path.expanduser('~/a'), 'w').write('a')\n" + GOOD}
     result = deploy(attic, tmp_path / "at-home", files, "--keep", "~")
@@ -345,7 +345,7 @@ def test_what_is_proposed_helps(attic: Computer, tmp_path: Path, cache: pytest.C
     assert "Applying auth" in colla(attic, "logs", "admin").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_on_others_computers_it_never_stopped(tmp_path: Path) -> None:
     group = asyncio.run(make_group(tmp_path, "hashing", 3, ("process",)))
     try:

@@ -59,6 +59,7 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("hung", "said"),
     [("colla.environments", "waiting for what runs here"), ("colla.node", "waiting for colla to answer")],

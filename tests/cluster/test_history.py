@@ -144,7 +144,7 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(scene: 
     await scene.until(lambda now: branch not in [one.name for one in now.branches])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_secrets_go_with_the_data_through_tar_and_bin(scene: Scene) -> None:
     async def key(name: str = "wiki") -> str:
         return (await scene.laptop.ask(lambda client: client.secret_values(name)))["KEY"]
@@ -179,7 +179,7 @@ async def test_secrets_go_with_the_data_through_tar_and_bin(scene: Scene) -> Non
     assert (await scene.read(), await key()) == (["other"], "second")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_update_that_spoils_the_data_and_dies_is_rolled_back(scene: Scene) -> None:
     await scene.deploy("--keep /data")
     await scene.write("one")
@@ -196,7 +196,7 @@ async def test_an_update_that_spoils_the_data_and_dies_is_rolled_back(scene: Sce
     assert await scene.read() == ["one", "two"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene) -> None:
     film = Random(1).randbytes(20 << 20)
     (scene.base / "film").write_bytes(film)
@@ -215,7 +215,7 @@ async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene)
             assert tar.extractfile("data/film").read() == film
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_person_takes_over_and_the_history_outlives_all_seats(scene: Scene) -> None:
     await scene.join("cellar", "ben")
     shed = await scene.join("shed", "eve")
@@ -255,7 +255,7 @@ async def test_a_person_takes_over_and_the_history_outlives_all_seats(scene: Sce
     assert "is sealed for" in await scene.colla(f"get {name} {scene.base}/stolen", "shed", code=1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 async def test_the_page_shows_the_data_goes_back_and_foretells_a_death(scene: Scene) -> None:
     await scene.join("cellar", "ben")

@@ -45,7 +45,7 @@ def always(*row: str) -> object:
 
 
 def slow(*row: str) -> object:
-    return pytest.param(*row, marks=pytest.mark.slow)
+    return pytest.param(*row, marks=pytest.mark.nightly)
 
 
 class Running:
@@ -143,7 +143,7 @@ async def test_the_inviters_router_opens_a_port(town: Town, inviter: str, joiner
     await eventually(closed, "the port is taken back")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_the_inviters_firewall_lets_ipv6_through(town: Town) -> None:
     invited = await invite(await town.founder("ipv6 PCP6"))
     assert "Who has IPv6 gets in" in invited.outlook
@@ -168,7 +168,7 @@ async def test_a_line_is_sent_back(town: Town, inviter: str, joiner: str, why: s
     await joining.says("b is in circle")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("inviter", "joiner", "warned", "why"),
     [
@@ -191,7 +191,7 @@ async def test_where_no_line_helps_both_are_told(
     assert joining.process.poll() is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_home_whose_router_opens_ports_relays_for_two_symmetric_ones(town: Town) -> None:
     a = await town.founder("PCP")
     await a.ask(lambda client: client.contribute(replace(GIVES, relay=f"http://{INTERNET}.1:3340")))
@@ -205,7 +205,7 @@ async def test_a_home_whose_router_opens_ports_relays_for_two_symmetric_ones(tow
     await doctor(b, "links", "not directly: c")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_two_symmetric_homes_meet_through_an_introducer_if_both_choose_it(town: Town) -> None:
     a, b = await town.founder("symmetric"), town.home("b", "symmetric")
     company = Computer(town.base, "company", town.network.add("company"))

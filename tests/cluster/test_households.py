@@ -24,7 +24,7 @@ from colla.model.errors import CollaError
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(bool(problem()), reason=problem() or "all is there"),
 ]

@@ -84,6 +84,7 @@ async def test_a_ticket_admits_one_person_only(tmp_path: Path, founder: Computer
         third.unplug()
 
 
+@pytest.mark.extended
 async def test_killed_again_and_again_while_joining(tmp_path: Path, founder: Computer) -> None:
     """Wherever the power fails, the ticket still works for this computer, and it joins once."""
     ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
@@ -149,6 +150,7 @@ async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founde
     assert (after.port, after.node, after.group) == (before.port, before.node, before.group)
 
 
+@pytest.mark.extended
 async def test_a_joiner_whom_nobody_answers_asks_again_until_somebody_does(
     tmp_path: Path, founder: Computer
 ) -> None:

@@ -17,7 +17,7 @@ from computers import Computer
 from notes import Answer, Town, power_fails, town_of
 from patience import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
 
 POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
 EVENT = "BEGIN:VCALENDAR\nVERSION:2.0\nBEGIN:VEVENT\nUID:{0}\nDTSTART:20270101T100000Z\nSUMMARY:{0}\nEND:VEVENT\nEND:VCALENDAR\n"
@@ -191,6 +191,7 @@ async def test_node_red(folder: Path) -> None:
         )
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not POSTGRESQL, reason="PostgreSQL is not installed")
 async def test_postgresql_and_a_program_that_uses_it(folder: Path) -> None:
     (folder / "requirements.txt").write_text("pg8000\n")

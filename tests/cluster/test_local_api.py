@@ -153,6 +153,7 @@ def test_the_routes_that_are_left_out_exist() -> None:
     assert set(LEFT_OUT) < set(OPERATIONS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in LEFT_OUT])
 def test_the_api_does_what_its_description_says(

@@ -176,6 +176,7 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
     serving.close()
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run programs as somebody else")
 async def test_a_browser_of_another_user_gets_in_by_a_code_that_counts_once(board: Computer) -> None:

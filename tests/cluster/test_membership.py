@@ -92,6 +92,7 @@ async def test_a_guest_who_gives_everything_is_given_nothing(tmp_path: Path) -> 
         guest.unplug()
 
 
+@pytest.mark.extended
 @pytest.mark.partition
 async def test_what_a_removed_member_wrote_during_a_partition_vanishes(tmp_path: Path) -> None:
     with Network() as network:

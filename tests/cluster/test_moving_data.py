@@ -14,7 +14,7 @@ from patience import eventually
 
 from colla.model.service import Keeps
 
-pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
 
 async def serving(town: Town, but: str = "") -> tuple[Computer, str]:

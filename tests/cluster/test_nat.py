@@ -148,6 +148,7 @@ async def test_homes_meet_directly_and_stay_together_without_the_public_computer
             await served(public, "web")
 
 
+@pytest.mark.extended
 async def test_a_members_relay_joins_a_home_that_no_direct_way_leads_to(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
         home_a, home_b = network.add_home("home-a"), network.add_home("home-b", symmetric=True)

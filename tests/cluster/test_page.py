@@ -93,7 +93,7 @@ async def answers(club: Club, service: str, text: str) -> None:
     await eventually(probe, f"{service} answers {text}")
 
 
-@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not there: `make axe` fetches it")
+@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not there: `make a11y-setup` fetches it")
 async def test_everybody_can_read_every_page(club: Club, tab: Page) -> None:
     found = []
     for name, place in PAGES.items():
@@ -116,7 +116,7 @@ async def test_everybody_can_read_every_page(club: Club, tab: Page) -> None:
     assert not found
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_invitations_are_made_copied_and_taken_back(club: Club, tab: Page) -> None:
     await club.visit("")
     await tab.get_by_role("link", name="Invite somebody").click()
@@ -140,7 +140,7 @@ async def test_invitations_are_made_copied_and_taken_back(club: Club, tab: Page)
     assert [one.fate for one in tickets if one.member == "anna"] == ["revoked"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_what_is_dropped_is_served_changed_and_removed(club: Club, tab: Page, tmp_path: Path) -> None:
     await club.visit("")
     await tab.get_by_role("link", name="Add something").click()
@@ -176,7 +176,7 @@ async def test_what_is_dropped_is_served_changed_and_removed(club: Club, tab: Pa
     await says(tab, "There is nothing called notes")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_what_is_missing_has_a_cure(club: Club, tab: Page, tmp_path: Path) -> None:
     attic = club.computers["attic"]
     await club.visit("mine")
@@ -205,7 +205,7 @@ async def test_what_is_missing_has_a_cure(club: Club, tab: Page, tmp_path: Path)
     await says(tab, "There is nothing called bot")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_the_owner_decides_by_keyboard(club: Club, tab: Page) -> None:
     attic = club.computers["attic"]
     await club.visit("mine")
@@ -262,7 +262,7 @@ async def test_what_happens_is_what_the_picture_had_said(club: Club, tab: Page) 
     await tab.locator(".forecast").wait_for(state="detached")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_what_is_left_behind_is_taken_over_and_the_last_one_leaves(club: Club, tab: Page) -> None:
     attic = club.computers["attic"]
     await attic.ask(lambda client: client.remove_member(PEOPLE["kitchen-pi"]))

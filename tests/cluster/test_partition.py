@@ -51,7 +51,7 @@ async def facts(client: Client) -> list[tuple[str, bool, int, int]]:
     return [(s.name, s.active, s.replicas_wanted, s.version) for s in await client.services()]
 
 
-@pytest.mark.parametrize("election", ["hashing", "contention"])
+@pytest.mark.parametrize("election", ["hashing", pytest.param("contention", marks=pytest.mark.extended)])
 async def test_both_sides_of_a_cut_keep_the_service_and_agree_after_healing(
     tmp_path: Path, election: str
 ) -> None:

@@ -148,6 +148,7 @@ async def test_a_phone_is_let_in_on_the_page_and_is_out_when_its_pass_is_revoked
     assert [line.kind for line in audit if "Ben's" in line.text] == ["pass_given", "pass_revoked"]
 
 
+@pytest.mark.extended
 async def test_a_calendar_program_has_a_password_at_any_gateway(house: House, tmp_path: Path) -> None:
     network, anna, ben = house
     folder = copied("calendar", tmp_path)

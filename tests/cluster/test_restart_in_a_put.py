@@ -11,7 +11,7 @@ import pytest
 from computers import make_group
 from patience import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 
 
 async def test_it_is_asked_again(tmp_path: Path) -> None:

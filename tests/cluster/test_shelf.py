@@ -21,7 +21,7 @@ from playwright.async_api import async_playwright
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.timeout(900),
     pytest.mark.skipif(
         bool(oci.problem()) or CHROMIUM is None, reason=oci.problem() or "chromium is not installed"

@@ -100,6 +100,7 @@ async def test_a_stranger_is_told_nothing(two: tuple[Computer, Computer], mallor
     assert [(where, word) for where, heard in said.items() for word in kept if word in heard] == []
 
 
+@pytest.mark.extended
 async def test_refusals_send_a_joiner_to_few_places(two: tuple[Computer, Computer], mallory: Mallory) -> None:
     """Even those of somebody who knows the group."""
     attic, cellar = two

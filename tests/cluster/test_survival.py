@@ -16,7 +16,7 @@ from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.cluster]
 
-ELECTIONS = ["hashing", "contention"]
+ELECTIONS = ["hashing", pytest.param("contention", marks=pytest.mark.extended)]
 
 
 @pytest.fixture
@@ -111,6 +111,7 @@ async def test_a_cold_start_of_all_brings_the_services_back(pair: list[Computer]
     await eventually(lambda: full(right, "web", 2), "in full number")
 
 
+@pytest.mark.extended
 async def test_a_damaged_database_is_put_aside_and_refilled_by_the_group(
     pair: list[Computer], site: Path
 ) -> None:

@@ -17,7 +17,7 @@ from patience import eventually
 
 from colla.client import types
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from computers import deploy, eventually
 from notes import town_of
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed")
 async def test_the_owner_is_told_the_line_to_add_until_the_next_deploy(tmp_path):
     (folder := tmp_path / "diary").mkdir()

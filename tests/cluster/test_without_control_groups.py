@@ -19,6 +19,7 @@ from colla.model.contribution import GIVES_NOTHING
 from colla.model.service import Limits
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.cluster,
     pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
     pytest.mark.skipif(os.getuid() != 0, reason="only root can take control groups away from a node"),

@@ -10,8 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from quick import QUICK
-from thorough import THOROUGH
 
 SKIPPED_PARTITION = """
 import pytest
@@ -20,11 +18,34 @@ import pytest
 def test_both_sides_keep_the_service():
     pytest.skip("no patience")
 """
-SLOW = """
+NIGHTLY = """
 import pytest
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_long():
+    pass
+"""
+MIXED_TIERS = """
+import pytest
+
+extended, nightly = pytest.mark.extended, pytest.mark.nightly
+
+@pytest.mark.parametrize(
+    "case", ["plain", pytest.param("longer", marks=extended), pytest.param("both", marks=[extended, nightly])]
+)
+def test_cases(case):
+    pass
+"""
+NIGHTLY_MODULE = """
+import pytest
+
+pytestmark = pytest.mark.nightly
+
+def test_inherited():
+    pass
+
+@pytest.mark.extended
+def test_override():
     pass
 """
 WITHOUT_THEIR_PROGRAMS = """
@@ -40,12 +61,12 @@ def test_the_power_fails():
     pass
 
 @pytest.mark.partition
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_long():
     pass
 
 @pytest.mark.partition
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(True, reason="fossil is not installed")
 def test_a_wiki_goes_on():
     pass
@@ -92,21 +113,21 @@ def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
 
 
 def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
-    status, printed = run_tests(project, SLOW, "--run-long", COLLA_REQUIRE_PARTITION="1")
+    status, printed = run_tests(project, NIGHTLY, "--tier=all", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
     assert "no partition test ran" in printed and "1 passed" in printed
 
 
 def test_a_second_try_needs_no_partition_test(project: Path) -> None:
-    status, printed = run_tests(project, SLOW, "--run-long", "--last-failed", COLLA_REQUIRE_PARTITION="1")
+    status, printed = run_tests(project, NIGHTLY, "--tier=all", "--last-failed", COLLA_REQUIRE_PARTITION="1")
     assert status == 0, printed
 
 
 def test_elsewhere_what_is_skipped_is_listed_with_its_reason(project: Path) -> None:
-    status, printed = run_tests(project, SKIPPED_PARTITION + SLOW, PATH="/nonexistent")
+    status, printed = run_tests(project, SKIPPED_PARTITION + NIGHTLY, PATH="/nonexistent")
     assert status == 0
     assert re.search(r"SKIPPED .*test_both_sides_keep_the_service.*`unshare` is not installed", printed)
-    assert re.search(r"SKIPPED .*test_long.*--run-long", printed)
+    assert re.search(r"SKIPPED .*test_long.*--tier nightly", printed)
 
 
 def test_the_readme_names_the_command_that_ci_runs(root: Path) -> None:
@@ -116,7 +137,12 @@ def test_the_readme_names_the_command_that_ci_runs(root: Path) -> None:
     assert found.stdout == "make test\n"
 
 
-def test_the_quick_and_the_thorough_tests_exist(root: Path) -> None:
-    for named in (*QUICK, *THOROUGH):
-        path, _, test = named.partition("[")[0].partition("::")
-        assert (root / path).is_dir() or f"def {test}" in (root / path).read_text("utf-8"), named
+def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
+    def collect(tier: str) -> list[str]:
+        _, printed = run_tests(project, MIXED_TIERS, "--collect-only", "-q", "--tier", tier)
+        return re.findall(r"::test_(\S+)", printed)
+
+    (project / "test_module.py").write_text(NIGHTLY_MODULE, "utf-8")
+    assert collect("standard") == ["cases[plain]"]
+    assert collect("extended") == ["cases[longer]", "override"]
+    assert collect("nightly") == ["cases[both]", "inherited"]

@@ -1,4 +1,4 @@
-"""`make same` tells two versions apart by what their nodes do, and by nothing else."""
+"""`make trace-diff` tells two versions apart by what their nodes do, and by nothing else."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return importlib.import_module("ways")
 
 
+@pytest.mark.extended
 def test_the_way_of_a_repair(tool: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
     files = tool.passed("repair")
     # From the agents' door to the decision to start another replica; nothing of the simulator is read.

@@ -1,6 +1,6 @@
 """Small worlds of people who change who belongs, on sides that do not hear of each other.
 
-The hunt over thousands of them is `make hunt`; what it found is named in `tests/unit/core/members/test_resolution.py`.
+The hunt over thousands of them is `make chaos-membership`; what it found is named in `tests/unit/core/members/test_resolution.py`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from colla.core.members.facts import Fact, in_order, read_fact
 from colla.core.members.resolution import Judging
 from lab.membership import Case, MembershipWorld, run
 from lab.membership_twin import verdicts
+
+pytestmark = pytest.mark.extended
 
 WORLDS = 5
 

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from colla.core.records.topic import Retention
 
+pytestmark = pytest.mark.extended
+
 AUTHORS = 3
 NUMBERS_MAX = 5
 KEPT = Retention(3, 700)

@@ -39,12 +39,12 @@ class Scenario:
 NewScenario = Callable[..., Scenario]
 
 
-@pytest.fixture(params=[election.value for election in Election])
+@pytest.fixture(params=["hashing", pytest.param("contention", marks=pytest.mark.extended)])
 def election(request: pytest.FixtureRequest) -> Election:
     return Election(request.param)
 
 
-@pytest.fixture(params=range(SEEDS))
+@pytest.fixture(params=[0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, SEEDS))])
 def seed(request: pytest.FixtureRequest) -> int:
     number: int = request.param
     return number

@@ -1,7 +1,7 @@
 """A member's node, changed in every message it can send, against a service that is entrusted to other computers.
 
 It gets no secret and no request, and the service lives on: undisturbed while all is well, and repaired when one of its computers dies.
-`make lies` runs a thousand seeds.
+`make chaos-byzantine` runs a thousand seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Siege(Observer):
     """The owner's computer and two that are named, one that only uses the service, and the liar's."""
 
     def __init__(self, seed: int) -> None:
-        replay = f"make lies ARGS='-k seed{seed:04}'"
+        replay = f"make chaos-byzantine ARGS='-k seed{seed:04}'"
         self.group = group = SimGroup(seed, list(Election)[seed % 2], replay=replay)
         gather(group, 5)
         group.restart(*group.computers)

@@ -21,8 +21,8 @@ from lab.chaos import Seed
 from lab.data import Death, failover_s, fork_seed, run_seed, scenario_of
 
 both = pytest.mark.parametrize("writes", ["consistent", "available"])
-LONG = pytest.mark.slow
-mostly = pytest.mark.parametrize("writes", ["consistent", pytest.param("available", marks=LONG)])
+NIGHTLY = pytest.mark.nightly
+mostly = pytest.mark.parametrize("writes", ["consistent", pytest.param("available", marks=NIGHTLY)])
 SUCCESSOR_S = 9.0
 UNNOTICED_S = 1.0
 VOTED_OUT_S = 15.0
@@ -134,7 +134,7 @@ def test_a_cut_during_which_nobody_writes_leaves_nothing_to_look_at() -> None:
 
 
 @pytest.mark.parametrize(
-    "order", [pytest.param(one, marks=[LONG] * (one[0] != 2)) for one in permutations(range(3))], ids=str
+    "order", [pytest.param(one, marks=[NIGHTLY] * (one[0] != 2)) for one in permutations(range(3))], ids=str
 )
 def test_after_all_were_off_it_starts_when_enough_are_back(order: tuple[int, ...]) -> None:
     wiki = Wiki("consistent")
@@ -149,7 +149,7 @@ def test_after_all_were_off_it_starts_when_enough_are_back(order: tuple[int, ...
     wiki.ends_whole()
 
 
-@pytest.mark.parametrize("first", [pytest.param(0, marks=LONG), pytest.param(1, marks=LONG), 2])
+@pytest.mark.parametrize("first", [pytest.param(0, marks=NIGHTLY), pytest.param(1, marks=NIGHTLY), 2])
 def test_after_all_were_off_one_alone_goes_on_after_a_minute_if_writes_are_available(first: int) -> None:
     wiki = Wiki("available")
     seats = wiki.clients.ranked()

@@ -9,6 +9,8 @@ import pytest
 
 from colla.sim.scenario import load_scenario, run_scenario
 
+pytestmark = pytest.mark.extended
+
 FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
 SEEDS = {
     "a-clock-of-the-future-at-the-door": 9792,

@@ -17,6 +17,8 @@ from colla.sim.group import SimGroup, gather
 from colla.sim.network import DROP, PASS, Parcel, Rule, Verdict
 from lab.paper import Profile, configuration
 
+pytestmark = pytest.mark.extended
+
 ITERATION_S = 20.0
 NOW = Instant(100.0, 1_000_000.0)
 BOTH = pytest.mark.parametrize("election", list(Election))

@@ -19,6 +19,12 @@ TRIMMED_S = 75.0
 """Healing, merging and 30 s of stable surplus."""
 
 
+@pytest.fixture(params=[election.value for election in Election])
+def election(request: pytest.FixtureRequest) -> Election:
+    """These tests are about elections, so the standard tier runs them with both election methods."""
+    return Election(request.param)
+
+
 def test_a_master_dies(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from mutations import MUTATIONS, Mutation
 
+pytestmark = pytest.mark.extended
+
 SCENES = {(mutation.plays, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
 
 

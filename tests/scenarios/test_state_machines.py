@@ -30,6 +30,8 @@ from lab.chaos import compose
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
 from diagrams import NOTHING, Machine, machines
 
+pytestmark = pytest.mark.extended
+
 States = Mapping[Hashable, str]
 SEEDS = range(2)
 SCENARIOS = 4

@@ -1,4 +1,4 @@
-"""A real group of three with three sites, and a browser before its page: for the page's tests and for `make picture`."""
+"""A real group of three with three sites, and a browser before its page: for the page's tests and for `make screenshots`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 An environment is a program of its own, started as `PROGRAM --runtime DIR`: DIR is its runtime folder, which outlives it. It
 prints one `Handshake` as a line of JSON on stdout and then serves HTTP/1.1 with JSON bodies on the Unix socket that the handshake names; `CALLS` is the complete list, and
-`openapi.json` beside this module is generated from it (`make reference`). Streams are NDJSON: one JSON value per line, an empty
+`openapi.json` beside this module is generated from it (`make docs`). Streams are NDJSON: one JSON value per line, an empty
 line now and then to show that the other side lives. An error is a status of 400 or more and a `Problem`.
 
 Rules that every environment keeps:

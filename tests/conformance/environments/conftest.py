@@ -29,7 +29,7 @@ from colla.environments.protocol import (
 from colla.model.ids import ReplicaId
 from colla.model.service import HealthCheck
 
-KINDS = ("static", "process-bubblewrap", "process-none")
+KINDS = ("static", "process-bubblewrap", pytest.param("process-none", marks=pytest.mark.extended))
 
 WEB = """
     import http.server, os, pathlib

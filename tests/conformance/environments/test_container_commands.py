@@ -20,7 +20,7 @@ from colla.environments.runtime import Record
 from colla.model.service import HealthCheck
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
     pytest.mark.asyncio(loop_scope="module"),
 ]

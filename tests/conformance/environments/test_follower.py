@@ -27,7 +27,7 @@ POSTGRES = sorted(Path("/usr/lib/postgresql").glob("*/bin/pgbench"))
 
 
 def rounds(few: int, many: int):
-    return pytest.mark.parametrize("count", [few, pytest.param(many, marks=pytest.mark.slow)])
+    return pytest.mark.parametrize("count", [few, pytest.param(many, marks=pytest.mark.nightly)])
 
 
 @pytest.fixture(scope="module")
@@ -352,7 +352,7 @@ first = connect(); first.execute("create index if not exists bodies on notes(sub
 
 @rounds(1, 15)
 @pytest.mark.parametrize(
-    "writer", [pytest.param(name, marks=pytest.mark.slow) for name in ("steady", "restless")] + ["rude"]
+    "writer", [pytest.param(name, marks=pytest.mark.nightly) for name in ("steady", "restless")] + ["rude"]
 )
 def test_deaths_of_computer_follower_and_agent_lose_nothing_confirmed(followed, writer, count):
     confirmed, dice = 0, random.Random(count)
@@ -379,7 +379,7 @@ def test_deaths_of_computer_follower_and_agent_lose_nothing_confirmed(followed, 
         followed.die()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_wal_of_a_program_that_never_pauses_starts_anew_and_no_commit_is_refused(followed):
     followed.start()
     followed.confirm(WRITING)
@@ -415,7 +415,7 @@ def test_the_last_batch_has_last_words_and_comes_also_when_the_grace_is_over(fol
     assert followed.notes() == 1 and "data/last" not in followed.files
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not POSTGRES, reason="PostgreSQL is not installed")
 @pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
 def test_postgresql_starts_from_each_cut_with_all_sums_right(followed):

@@ -145,7 +145,7 @@ async def test_they_stop_in_the_reverse_order_and_leave_nothing(
     assert not in_memory(place.path.name).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_one_that_fails_is_started_again_and_in_the_end_named(bench: Bench) -> None:
     """It keeps its root and its address; a third shares the loopback of the first."""
     flaky = f"test -e /again || {{ touch /again; exit 3; }}; test -e /broken && echo no table && exit 4; {SERVE}; exit 5"
@@ -164,7 +164,7 @@ async def test_one_that_fails_is_started_again_and_in_the_end_named(bench: Bench
     assert "The container api ended with code 3. It is started again." in lines(bench, place)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_what_it_waits_for_is_said(bench: Bench) -> None:
     check = HealthCheck(command=shell("test -e /well || { echo no socket; exit 1; }"), timeout_s=60.0)
     programs = (Program("db", health=check), Program("web", after={"db": "healthy"}))
@@ -183,7 +183,7 @@ async def test_what_it_waits_for_is_said(bench: Bench) -> None:
     assert exit.reason == "not_started" and "web: " in exit.message and '"nothing"' in exit.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_limits_hold_for_all_together(bench: Bench) -> None:
     if "memory_bytes" not in bench.driver.info.limits_enforced:
         pytest.skip("this engine does not bound memory here, and says so")

@@ -36,19 +36,19 @@ def test_static(nobody: Nobody) -> None:
     rules_hold(nobody, "static")
 
 
-@pytest.mark.slow  # A quarter of a minute each.
+@pytest.mark.nightly  # A quarter of a minute each.
 @pytest.mark.parametrize("isolation", ["auto", "none"])
 def test_process(nobody: Nobody, isolation: str) -> None:
     rules_hold(nobody, "process", "--isolation", isolation)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_wasm(nobody: Nobody) -> None:
     pytest.importorskip("wasmtime", reason="wasmtime is not installed")
     rules_hold(nobody, "wasm", artifact=wasm_sample(nobody.folder / "wasm").folder)
 
 
-@pytest.mark.slow  # Two minutes.
+@pytest.mark.nightly  # Two minutes.
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 def test_container(nobody: Nobody) -> None:
@@ -64,7 +64,7 @@ def test_container(nobody: Nobody) -> None:
         nobody.run("podman", "system", "migrate")  # Ends the process that keeps the user namespace.
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(street.problem()), reason=street.problem() or "all is there")
 def test_households_and_escapes(nobody: Nobody) -> None:

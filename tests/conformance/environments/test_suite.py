@@ -35,7 +35,12 @@ SAMPLES = {
 }
 # About a second and a half of processor time for every container: two minutes in all.
 # Under Landlock the rules hold as they do without any isolation; what differs is in test_escapes.
-SLOW = {"container": pytest.mark.slow, "process-landlock": pytest.mark.slow}
+TIERS = {
+    "wasm": pytest.mark.extended,
+    "process-none": pytest.mark.extended,
+    "container": pytest.mark.nightly,
+    "process-landlock": pytest.mark.nightly,
+}
 NODE_MAJOR_MIN = 18
 
 
@@ -53,7 +58,7 @@ def subject_of(kind: str, base: Path) -> Subject:
     return Subject(PROGRAMS[kind], base, sample)
 
 
-@pytest.fixture(scope="module", params=[pytest.param(kind, marks=SLOW.get(kind, ())) for kind in PROGRAMS])
+@pytest.fixture(scope="module", params=[pytest.param(kind, marks=TIERS.get(kind, ())) for kind in PROGRAMS])
 def program(
     request: pytest.FixtureRequest, bubblewrap: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:

@@ -243,7 +243,7 @@ async def test_two_agents_that_launch_at_once_share_one_program(launcher, tmp_pa
         await client.detach()
 
 
-@pytest.mark.parametrize("kind", ["static", "process-none"])
+@pytest.mark.parametrize("kind", ["static", pytest.param("process-none", marks=pytest.mark.extended)])
 async def test_a_long_runtime_folder(launcher, bench_of, tmp_path, get, kind):
     deep = tmp_path / ("d" * 90) / ("e" * 90)
     deep.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Coolify's catalogue, where it is there: how much of it is accepted, and a sample of what `make faithful` does with all of it."""
+"""Coolify's catalogue, where it is there: how much of it is accepted, and a sample of what `make test-compose` does with all of it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_most_are_accepted_and_the_docs_name_the_rest() -> None:
     assert [name for name in refused if f" {name}," not in page and f" {name} |" not in page] == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 async def test_the_containers_are_what_the_file_says_and_a_difference_is_seen(tmp_path: Path) -> None:
     files = templates.files()

@@ -55,7 +55,10 @@ async def door() -> AsyncIterator[GroupAccess]:
     shutil.rmtree(base)
 
 
-@pytest.mark.parametrize("kind", ["process-bubblewrap", "process-landlock", "process-none"])
+@pytest.mark.parametrize(
+    "kind",
+    ["process-bubblewrap", "process-landlock", pytest.param("process-none", marks=pytest.mark.extended)],
+)
 async def test_each_way_leads_where_it_shall(tmp_path, kind, door, launcher_of_module, bench_of_module):
     if kind == "process-bubblewrap" and not shutil.which("bwrap"):
         pytest.skip("bubblewrap is not installed")

@@ -267,7 +267,7 @@ async def test_bombs_are_bounded(bench: Bench) -> None:
     [
         "exec >/bomb",
         *(
-            pytest.param(one, marks=pytest.mark.slow)
+            pytest.param(one, marks=pytest.mark.nightly)
             for one in ("exec >/volume/bomb", "exec >/bomb; rm /bomb")
         ),
     ],

@@ -27,6 +27,7 @@ def version(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
+@pytest.mark.nightly  # Only .ci/nightly installs the two compilers.
 @pytest.mark.parametrize("name", ["mandelbrot", "words"])
 def test_the_stored_module_is_the_built_one(name: str, tmp_path: Path) -> None:
     build = builder()

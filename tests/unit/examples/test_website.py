@@ -63,7 +63,7 @@ def test_every_page_is_there_and_every_link_leads_to_one(site: Path, pages: dict
     assert 'href="/style.css"' in (site / "404.html").read_text("utf-8")
 
 
-@pytest.mark.slow  # Whoever renames a heading hears of it in the long run, not in everybody's.
+@pytest.mark.nightly  # Whoever renames a heading hears of it in the long run, not in everybody's.
 def test_every_anchor_is_a_heading(pages: dict[str, Page]) -> None:
     anchored = [one for one in links(pages) if one[3] and one[2] in pages]
     assert anchored

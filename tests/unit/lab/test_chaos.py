@@ -9,6 +9,8 @@ from colla.sim.scenario_acts import Create, Kill, PowerOff
 from lab import chaos
 from lab.chaos import Shrinking, compose, replaced
 
+pytestmark = pytest.mark.extended
+
 
 def failure(seed: int = 1, why: str = "safety violated: it broke") -> Outcome:
     return Outcome(seed=seed, verdict="unsafe", why=why)

@@ -12,6 +12,8 @@ from colla.sim.scenario import load_scenario
 from lab.__main__ import app
 from lab.chaos import compose
 
+pytestmark = pytest.mark.extended
+
 RUNNER = CliRunner()
 HASTY = """
 nodes = 2

@@ -13,6 +13,8 @@ from colla.model.errors import CollaError
 from lab import experiment
 from lab.experiment import Heading, Outcome, conduct
 
+pytestmark = pytest.mark.extended
+
 
 class Square(msgspec.Struct, frozen=True):
     number: int

@@ -26,6 +26,8 @@ from lab.paper import (
     run_case,
 )
 
+pytestmark = pytest.mark.extended
+
 SHORT = Activity(active_s=60.0, quiet_s=60.0, create=0.6, activate=0.6, disconnect=0.1)
 
 
@@ -173,7 +175,7 @@ def test_results_survive_the_file() -> None:
     assert found.last == "c"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("election", "number"),
     [

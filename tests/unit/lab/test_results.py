@@ -10,6 +10,8 @@ import pytest
 
 from lab import results
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("count", "of", "low", "high"),

@@ -26,6 +26,8 @@ from lab.scale import (
     tables,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cost() -> Cost:

@@ -59,6 +59,7 @@ def played(*acts: AnyAct, nodes: int = 3, ends_s: float = 10.0, services: int = 
     return play
 
 
+@pytest.mark.extended
 def test_chaos() -> None:
     """A small piece of the hunt, always the same; `make chaos` is the large one."""
     outcomes = [run_seed(Seed(seed)) for seed in CHAOS_SEEDS]

@@ -59,7 +59,7 @@ async def failure(base: Path, seed: int, commits: int, *more: str) -> bool:
     return all(number >= int(said) for number, said in zip(has, told, strict=True))
 
 
-@pytest.mark.parametrize("failures", [2, pytest.param(30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("failures", [2, pytest.param(30, marks=pytest.mark.nightly)])
 async def test_what_was_acknowledged_outlives_the_power(tmp_path: Path, failures: int) -> None:
     for seed in range(failures):
         assert await failure(tmp_path, seed, 5 + seed)
