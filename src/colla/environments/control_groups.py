@@ -149,7 +149,7 @@ class Group:
         return [folder / "cgroup.procs" for folder in self.folders]
 
     def freezing(self, held: contextlib.ExitStack) -> dict[str, Any] | None:
-        """What the bridge has to be told (`bridge.main.Freezer`), its descriptors open as long as `held`. Raises `OSError`."""
+        """What the bridge has to be told (`bridge.main.create_freezer`), its descriptors open as long as `held`. Raises `OSError`."""
         if self.program is None:
             return None
         names, words = FREEZING[self.version]

@@ -41,6 +41,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from .freezer import Freezer
 from .port_finder import Finder
 
 CONNECTIONS_MAX = 512
@@ -72,7 +73,9 @@ class Bridge:
         self.program_status: int | None = None
         self.outputs: list[Output] = []
         self.check = Check(self)
-        self.freezer = Freezer(config["group"])
+        self.freezer = create_freezer(config["group"])
+        self.freezer_lock = _thread.allocate_lock()
+        """Held from before `freeze` until after `thaw`."""
         self.requests = Requests(self)
         self.room = Room(config)
         self.keeping: Keeping | None = None
@@ -402,7 +405,7 @@ REQUESTS_MAX = 4
 """At the same time; further ones are hung up on."""
 REQUEST_BYTES_MAX = 128 << 10
 TIMEOUT_S_MAX = 3600.0
-FREEZE_S_MAX, FREEZE_POLL_S = 1.0, 0.0005
+FREEZE_S_MAX = 1.0
 """Whoever waits for the program must not take it for dead."""
 
 
@@ -487,7 +490,7 @@ class Request:
         """Do what was asked for. Raises when that makes no sense."""
         if "freeze_s" in wanted:
             self.until = time.monotonic() + min(float(wanted["freeze_s"]), FREEZE_S_MAX)
-            if not self.bridge.freezer.turn.acquire(blocking=False):
+            if not self.bridge.freezer_lock.acquire(blocking=False):
                 raise ValueError("it is held still already")
             self.freezes = True
             if not self.bridge.freezer.freeze(self.until):
@@ -527,7 +530,7 @@ class Request:
         """Hang up, also on what still holds the connection as its output."""
         if self.freezes:
             self.bridge.freezer.thaw()
-            self.bridge.freezer.turn.release()
+            self.bridge.freezer_lock.release()
         self.bridge.selector.unregister(self.connection)
         self.requests.open.remove(self)
         with contextlib.suppress(OSError):
@@ -535,60 +538,25 @@ class Request:
         self.connection.close()
 
 
-class Freezer:
-    """Holds the program still, and all that was started beside it: by its control group, else by signals.
+def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
+    """Create the freezer for the program and for all commands that run beside it.
 
-    `group` has descriptors: `enter` moves who writes there into the group, `freeze` takes the words `on` and `off`, and `state` holds
-    `frozen` once nothing in the group moves.
+    Args:
+        cgroup: The program's cgroup, or None to use signals. It holds three file descriptors: a process
+            joins by writing to `enter`, `freeze` accepts the values `on` and `off`, and `state` contains
+            the value `frozen` once all processes are suspended.
     """
 
-    def __init__(self, group: dict[str, Any] | None) -> None:
-        self.group = group
-        self.stopped: list[int] = []
-        self.turn = _thread.allocate_lock()
-        """Held from before `freeze` until after `thaw`."""
-        for name in ("enter", "freeze", "state"):
-            if group:
-                os.set_inheritable(group[name], False)
+    def set_frozen(descriptor: int, frozen: bool) -> bool:
+        assert cgroup is not None
+        os.pwrite(descriptor, cgroup["on" if frozen else "off"].encode(), 0)
+        return cgroup["frozen"].encode() in os.pread(cgroup["state"], 4096, 0)
 
-    def freeze(self, until: float) -> bool:
-        """Whether nothing moves any more; tried until then (monotonic)."""
-        while time.monotonic() < until:
-            if self.still():
-                return True
-            time.sleep(FREEZE_POLL_S)
-        return False
-
-    def still(self) -> bool:
-        if self.group:
-            os.pwrite(self.group["freeze"], self.group["on"].encode(), 0)
-            return self.group["frozen"].encode() in os.pread(self.group["state"], 4096, 0)
-        # Whoever runs may start others meanwhile: only when all stand still there is nobody else.
-        moving = [pid for pid in descendants() if moves(pid)]
-        for pid in moving:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP)
-                self.stopped.append(pid)
-        return not moving
-
-    def thaw(self) -> None:
-        """Let everything go on."""
-        if self.group:
-            os.pwrite(self.group["freeze"], self.group["off"].encode(), 0)
-        for pid in self.stopped:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
-        self.stopped.clear()
-
-
-def moves(pid: int) -> bool:
-    """Whether any of its threads does: each stops by itself, once its write is done."""
-    with contextlib.suppress(OSError):
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/stat", "rb") as file:
-                if file.read().rpartition(b") ")[2][:1] not in b"TtZX":
-                    return True
-    return False
+    if not cgroup:
+        return Freezer(list, set_frozen, descendants)
+    for name in ("enter", "freeze", "state"):
+        os.set_inheritable(cgroup[name], False)
+    return Freezer(lambda: [cgroup["freeze"]], set_frozen, list)
 
 
 # -- what it keeps --------------------------------------------------------------------------------------------
@@ -628,13 +596,13 @@ class Keeping:
         return descendants()
 
     def freeze(self, until: float) -> bool:
-        self.has_turn = self.bridge.freezer.turn.acquire(timeout=max(0.0, until - time.monotonic()))
+        self.has_turn = self.bridge.freezer_lock.acquire(timeout=max(0.0, until - time.monotonic()))
         return self.has_turn and self.bridge.freezer.freeze(until)
 
     def thaw(self) -> None:
         if self.has_turn:
             self.bridge.freezer.thaw()
-            self.bridge.freezer.turn.release()
+            self.bridge.freezer_lock.release()
 
     def abandon(self, why: str) -> None:
         self.bridge.note(overfull=why)

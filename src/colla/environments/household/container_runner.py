@@ -27,6 +27,7 @@ import msgspec
 
 from colla.environments.bridge.changes import READY, place_of
 from colla.environments.bridge.escort import Escort, Kept
+from colla.environments.bridge.freezer import Freezer
 from colla.environments.container_engine import (
     LIBPOD,
     SIGNALS,
@@ -375,7 +376,7 @@ class Household:
         self._changed = asyncio.Event()
         self._doing: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
-        self._freezer = processes.Freezer()
+        self._freezer = Freezer(self._list_cgroups, processes.set_frozen, self._list_pids_without_cgroup)
         self._still = threading.Lock()
         """Held during a cut, and while volumes are filled: half a beginning must not be kept."""
         self._cutting = False
@@ -679,14 +680,17 @@ class Household:
             else processes.members(found)
         )
 
+    def _list_cgroups(self) -> list[Path]:
+        return [groups.freezer for groups in self._alive().values() if groups.freezer]
+
+    def _list_pids_without_cgroup(self) -> list[int]:
+        init_pids = [pid for pid, groups in self._alive().items() if groups.freezer is None]
+        return processes.members(init_pids) if init_pids else []
+
     def freeze(self, until: float) -> bool:
         """Hold all containers still, and let none start; whether that succeeded until then (monotonic)."""
         self._cutting = self._still.acquire(timeout=max(0.0, until - time.monotonic()))
-        while self._cutting and time.monotonic() < until:
-            if self._freezer.still({first: groups.freezer for first, groups in self._alive().items()}):
-                return True
-            time.sleep(0.0005)
-        return False
+        return self._cutting and self._freezer.freeze(until)
 
     def thaw(self) -> None:
         """Let them go on."""

@@ -6,7 +6,6 @@ The engine is not asked for any of this: each of its calls takes longer than a w
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import subprocess
 from collections.abc import Iterable
@@ -113,42 +112,3 @@ def set_frozen(freezer: Path, frozen: bool) -> bool:
         if freezer.exists():
             raise
         return True
-
-
-class Freezer:
-    """Holds containers still together: by their control groups, else by signals."""
-
-    def __init__(self) -> None:
-        self._frozen: set[Path] = set()
-        self._stopped: dict[int, None] = {}
-
-    def still(self, containers: dict[int, Path | None]) -> bool:
-        """Tell those to stand still, given by first process and freezer; whether all do. To be repeated until then."""
-        self._frozen.update(filter(None, containers.values()))
-        frozen = [set_frozen(freezer, True) for freezer in self._frozen]
-        others = [pid for pid, freezer in containers.items() if freezer is None]
-        # Whoever ran a moment ago may have started another: only a round in which all were seen to stand is followed by a whole list.
-        known = members(others) if others else []
-        moving = [pid for pid in known if _moves(pid)]
-        for pid in moving:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP)
-                self._stopped[pid] = None
-        return all(frozen) and not moving and (not others or set(members(others)) <= set(known))
-
-    def thaw(self) -> None:
-        """Let everything go on; children first, so that no parent finds one stopped."""
-        while self._frozen:
-            set_frozen(self._frozen.pop(), False)
-        while self._stopped:
-            with suppress(ProcessLookupError):
-                os.kill(self._stopped.popitem()[0], signal.SIGCONT)
-
-
-def _moves(pid: int) -> bool:
-    """Each thread counts: one may be in the middle of a write."""
-    try:
-        threads = [(thread / "stat").read_bytes() for thread in Path(f"/proc/{pid}/task").iterdir()]
-    except (FileNotFoundError, ProcessLookupError):
-        return True  # It did a moment ago.
-    return any(line.rpartition(b") ")[2][:1] not in b"TtZX" for line in threads)
