@@ -367,5 +367,5 @@ async def test_a_state_that_breaks_off_is_no_shorter_state():
     data = Mock(replace=lambda service, tree, why: whole(tree))
     talk = await served(b"anna", Role.MEMBER, data, Errand(b"wiki", "replace"), Part(encode(TOP)))
     await talk.hear(Reply)
-    with pytest.raises(CollaError, match="hung up"):
+    with pytest.raises(CollaError, match="ended unexpectedly"):
         await talk.hear(Reply)

@@ -26,6 +26,7 @@ from colla.model.ids import ServiceId
 from colla.model.keeping import Count, PenBallot, Position
 from colla.node.data.versions import PageDamaged, Planned, Span, Store
 from colla.node.links import LinkError, LinkStream
+from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
 
 DATA_STREAM = "data"
 PIECE_BYTES = 256 * 1024
@@ -33,6 +34,7 @@ PIECE_BYTES = 256 * 1024
 PIECE_BYTES_MAX = 2 * PIECE_BYTES
 FRAME_BYTES_MAX = 2 << 20
 OPENING_BYTES_MAX = 4096
+READ_AHEAD_BYTES = 16384
 SILENCE_S = 60.0
 """Whoever neither gives nor takes a byte for so long, where one is due, is gone."""
 SLICE_BYTES = 4096
@@ -131,26 +133,26 @@ class Line:
 
     def __init__(self, stream: LinkStream, upload: Upload) -> None:
         self._stream, self._upload = stream, upload
-        self._heard = bytearray()
+        self._reader = FrameReader(stream, SILENCE_S, READ_AHEAD_BYTES)
 
     async def aclose(self) -> None:
         await self._stream.abort()
 
     async def say(self, word: Word) -> None:
-        body = msgspec.msgpack.encode(word)
-        await self._upload.send(self._stream, len(body).to_bytes(4) + body)
+        await self._upload.send(self._stream, encode_frame(word))
 
     async def hear(
         self, kind: type[W], patience_s: float | None = SILENCE_S, bytes_max: int = FRAME_BYTES_MAX
     ) -> W:
         """The next word, which has to be of this kind."""
-        length = int.from_bytes(await self._exactly(4, patience_s))
-        if length > bytes_max:
-            raise Malformed("a frame that is too long")
+        if not await self._reader.has_more(patience_s):
+            raise LinkError("the stream has ended")
         try:
-            word = _WORDS.decode(await self._exactly(length, SILENCE_S))
-        except UNDECODABLE as error:
-            raise Malformed("a frame that cannot be read") from error
+            word = await self._reader.read_frame(_WORDS, bytes_max)
+        except TruncatedStreamError as error:
+            raise LinkError(str(error)) from None
+        except FrameError as error:
+            raise Malformed(str(error)) from error
         if not isinstance(word, kind):
             raise Malformed(f"{type(word).__name__} instead of {kind.__name__}")
         return word
@@ -158,18 +160,7 @@ class Line:
     async def until_closed(self) -> None:
         """Wait until the other side hangs up: who does so first loses what it has under way."""
         with contextlib.suppress(LinkError):
-            await self._exactly(1, SILENCE_S)
-
-    async def _exactly(self, count: int, patience_s: float | None) -> bytearray:
-        while len(self._heard) < count:
-            async with asyncio.timeout(patience_s):
-                data = await self._stream.read(max(count - len(self._heard), 16384))
-            if not data:
-                raise LinkError("the stream has ended")
-            self._heard += data
-        taken = self._heard[:count]
-        del self._heard[:count]
-        return taken
+            await self._reader.has_more(SILENCE_S)
 
 
 class Portions:

@@ -28,6 +28,7 @@ from colla.model.service import Service
 from colla.node.history.cuts import Occasion
 from colla.node.history.trees import Tree, portions
 from colla.node.links import LinkError, LinkStream
+from colla.node.links.framing import FrameError, FrameReader, encode_frame
 
 HISTORY_STREAM: Final = "history"
 FRAME_BYTES_MAX: Final = 4 << 20
@@ -36,7 +37,6 @@ WORDS_BYTES_MAX: Final = 16 << 10
 ANSWER_S: Final = 15.0
 SILENT_S: Final = 300.0
 """How long a state may stand still on its way."""
-LENGTH_BYTES: Final = 4
 
 
 class Errand(msgspec.Struct, frozen=True, tag=True):
@@ -68,7 +68,7 @@ class Part(msgspec.Struct, frozen=True, tag=True):
 
 
 Said = TypeVar("Said", Errand, Reply, Part)
-_decode = msgspec.msgpack.Decoder(Errand | Reply | Part).decode
+_DECODER = msgspec.msgpack.Decoder(Errand | Reply | Part)
 
 
 def check_asker(core: Core, service: Service, asker: NodeId, *, touches: bool = True) -> None:
@@ -86,20 +86,19 @@ class Talk:
 
     def __init__(self, stream: LinkStream, other: str) -> None:
         self._stream, self._other = stream, other
+        self._reader = FrameReader(stream, idle_timeout_s=None)
 
     async def say(self, said: Errand | Reply | Part) -> None:
         """Returns when it is on its way."""
-        body = msgspec.msgpack.encode(said)
         async with self._within(SILENT_S):
-            await self._stream.write(len(body).to_bytes(LENGTH_BYTES) + body)
+            await self._stream.write(encode_frame(said))
 
     async def hear(self, kind: type[Said], timeout_s: float = ANSWER_S) -> Said:
         """The next thing, which must be of that kind."""
         async with self._within(timeout_s):
-            length = int.from_bytes(await self._exactly(LENGTH_BYTES))
-            if length > (FRAME_BYTES_MAX if kind is Part else WORDS_BYTES_MAX):
-                raise ValueError("it says too much")
-            said = _decode(await self._exactly(length))
+            said = await self._reader.read_frame(
+                _DECODER, FRAME_BYTES_MAX if kind is Part else WORDS_BYTES_MAX
+            )
             if isinstance(said, Reply) and said.error is not None:
                 raise CollaError(said.error.code, said.error.message, said.error.hint)
             if not isinstance(said, kind):
@@ -131,20 +130,12 @@ class Talk:
                 while await self._stream.read(WORDS_BYTES_MAX):
                     pass
 
-    async def _exactly(self, count: int) -> bytearray:
-        data = bytearray()
-        while len(data) < count:
-            if not (more := await self._stream.read(count - len(data))):
-                raise ValueError("it hung up")
-            data += more
-        return data
-
     @contextlib.asynccontextmanager
     async def _within(self, timeout_s: float) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(timeout_s):
                 yield
-        except (LinkError, TimeoutError, ValueError, *UNDECODABLE) as error:
+        except (LinkError, TimeoutError, FrameError, ValueError, *UNDECODABLE) as error:
             raise unreachable(self._other, str(error)) from None
 
 

@@ -24,15 +24,15 @@ import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, Protocol
 
 import msgspec
 from msgspec import Meta
 
-from colla.model.errors import UNDECODABLE
 from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest
 from colla.model.manifest import CHUNK_BYTES_MAX, BadManifest, Chunk, ChunkId, Piece
 from colla.node.links import LinkError, LinkStream
+from colla.node.links.framing import FrameError, FrameReader, encode_frame
 from colla.node.object_store.chunk_store import (
     ChunkNotHeld,
     CorruptChunk,
@@ -71,7 +71,6 @@ HEDGE_AFTER_S = 0.3
 Short, because repair waits for it: a holder that has just died looks like one that is slow.
 """
 CLOSE_TIMEOUT_S = 2.0
-_LENGTH_BYTES = 4
 
 _Id = Annotated[ChunkId, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
@@ -95,76 +94,11 @@ class NotHeld(msgspec.Struct, frozen=True, array_like=True, tag="not_held"):
     chunk: _Id
 
 
-class BadFrame(Exception):
-    """The peer broke the protocol."""
-
-
-_encoder = msgspec.msgpack.Encoder()
 _want_decoder = msgspec.msgpack.Decoder(Want)
 _answer_decoder: msgspec.msgpack.Decoder[Found | NotHeld] = msgspec.msgpack.Decoder(Found | NotHeld)
 
-F = TypeVar("F")
 OpenStream = Callable[[NodeId], Awaitable[LinkStream]]
 """Opens a stream to a holder that ends in its `serve_objects`. Raises `LinkError`."""
-
-
-def frame(message: Want | Found | NotHeld) -> bytes:
-    """The bytes of one frame."""
-    data = _encoder.encode(message)
-    return len(data).to_bytes(_LENGTH_BYTES, "big") + data
-
-
-class FrameReader:
-    """Reads frames and raw bytes from a stream, in order."""
-
-    def __init__(self, stream: LinkStream, patience_s: float) -> None:
-        """Whoever is silent for longer than `patience_s` where bytes are due raises `TimeoutError`."""
-        self._stream = stream
-        self._patience_s = patience_s
-        self._left = b""
-        """What was read and not taken yet."""
-
-    async def want(self) -> Want | None:
-        """The next request, or None when the peer has finished. Raises `BadFrame`, `LinkError`, `TimeoutError`."""
-        return await self._frame(_want_decoder)
-
-    async def answer(self) -> Found | NotHeld | None:
-        """The next answer, or None when the peer has finished. Raises `BadFrame`, `LinkError`, `TimeoutError`."""
-        return await self._frame(_answer_decoder)
-
-    async def exactly(self, count: int) -> bytes:
-        """The next `count` bytes. Raises `BadFrame` if the stream ends before, and as `want`."""
-        # Joined once at the end: a buffer that grows and is cut copies every byte several times.
-        parts = [self._left]
-        missing = count - len(self._left)
-        while missing > 0:
-            data = await self._read()
-            if not data:
-                raise BadFrame("the stream ended in the middle")
-            parts.append(data)
-            missing -= len(data)
-        last = parts.pop()
-        used = len(last) + missing
-        self._left = last[used:]
-        parts.append(last[:used])
-        return b"".join(parts) if len(parts) > 1 else parts[0]
-
-    async def _read(self) -> bytes:
-        async with asyncio.timeout(self._patience_s):
-            return await self._stream.read(READ_BYTES)
-
-    async def _frame(self, decoder: msgspec.msgpack.Decoder[F]) -> F | None:
-        if not self._left:
-            self._left = await self._read()
-            if not self._left:
-                return None
-        length = int.from_bytes(await self.exactly(_LENGTH_BYTES), "big")
-        if length > REQUEST_BYTES_MAX:
-            raise BadFrame(f"a frame of {length} bytes")
-        try:
-            return decoder.decode(await self.exactly(length))
-        except UNDECODABLE as error:
-            raise BadFrame(f"a frame that cannot be read: {error}") from None
 
 
 # -- serving -------------------------------------------------------------------------------------------------------
@@ -195,13 +129,14 @@ async def serve_objects(stream: LinkStream, source: ChunkSource) -> Served:
     """Answer what the peer wants, one chunk at a time, until it ends the stream, or breaks the protocol, or is gone."""
     served = Served()
     try:
-        reader = FrameReader(stream, IDLE_TIMEOUT_S)
-        while (want := await reader.want()) is not None:
+        reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_BYTES)
+        while await reader.has_more(IDLE_TIMEOUT_S):
+            want = await reader.read_frame(_want_decoder, REQUEST_BYTES_MAX)
             for chunk in want.chunks:
                 await _answer(stream, source, chunk, served)
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             await stream.finish()
-    except BadFrame as error:
+    except FrameError as error:
         served.violation = str(error)
     except TimeoutError:
         served.violation = "it stalled"
@@ -225,9 +160,9 @@ async def _answer(stream: LinkStream, source: ChunkSource, chunk: ChunkId, serve
     except (ChunkNotHeld, CorruptChunk):
         # The store has told its owner of damage by itself; to the peer it is the same.
         served.not_held += 1
-        await write(frame(NotHeld(chunk)))
+        await write(encode_frame(NotHeld(chunk)))
         return
-    await write(frame(Found(chunk, len(data))))
+    await write(encode_frame(Found(chunk, len(data))))
     view = memoryview(data)
     for start in range(0, len(data), WRITE_BYTES):
         await write(bytes(view[start : start + WRITE_BYTES]))
@@ -405,7 +340,7 @@ class _Fetch:
             await self._converse(holder)
         except _Dropped as dropped:
             holder.failure, holder.lied = str(dropped), dropped.lied
-        except (LinkError, BadFrame) as error:
+        except (LinkError, FrameError) as error:
             holder.failure = str(error) or type(error).__name__
         except TimeoutError:
             holder.failure = "it stalled"
@@ -423,14 +358,14 @@ class _Fetch:
             stream = await self._open_stream(holder.node)
         holder.owing = False
         try:
-            reader = FrameReader(stream, STALL_TIMEOUT_S)
+            reader = FrameReader(stream, STALL_TIMEOUT_S, READ_BYTES)
             owed: deque[Chunk] = deque()
             while True:
                 picked = await self._pick(holder, owed)
                 if picked:
                     owed.extend(picked)
                     async with asyncio.timeout(STALL_TIMEOUT_S):
-                        await stream.write(frame(Want(tuple(chunk.id for chunk in picked))))
+                        await stream.write(encode_frame(Want(tuple(chunk.id for chunk in picked))))
                 elif not owed:
                     break
                 holder.owing = True
@@ -438,7 +373,7 @@ class _Fetch:
                 holder.owing = bool(owed)
             await stream.finish()
             while await stream.read(1):
-                raise BadFrame("more bytes than were asked for")
+                raise FrameError("more bytes than were asked for")
         except BaseException:
             await stream.abort()
             raise
@@ -475,9 +410,11 @@ class _Fetch:
         return picked
 
     async def _take_answer(self, holder: _Holder, reader: FrameReader, chunk: Chunk) -> None:
-        answer = await reader.answer()
-        if answer is None or answer.chunk != chunk.id:
-            raise BadFrame("an answer is missing" if answer is None else "an answer to something else")
+        if not await reader.has_more(STALL_TIMEOUT_S):
+            raise FrameError("an answer is missing")
+        answer = await reader.read_frame(_answer_decoder, REQUEST_BYTES_MAX)
+        if answer.chunk != chunk.id:
+            raise FrameError("an answer to something else")
         wanted = self._wanted.get(chunk.id)
         if isinstance(answer, NotHeld):
             if wanted is not None:
@@ -485,7 +422,7 @@ class _Fetch:
                 wanted.asked_at_s.pop(holder.node, None)
             await self._notify()
             return
-        data = await reader.exactly(answer.size)
+        data = await reader.read_exactly(answer.size)
         if digest(data) != chunk.id:
             raise _Dropped("it sent wrong bytes", lied=True)
         holder.chunks += 1

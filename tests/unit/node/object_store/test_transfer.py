@@ -21,6 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest
 from colla.model.manifest import BadManifest, ChunkId, Piece
 from colla.node.links import LinkError
+from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.object_store import (
     FetchFailed,
     ObjectStore,
@@ -34,13 +35,15 @@ from colla.node.object_store.transfer import (
     REQUEST_BYTES_MAX,
     Fetches,
     Found,
-    FrameReader,
     NotHeld,
     Want,
-    frame,
 )
 
 A, B, C = (NodeId(bytes([number]) * 32) for number in (1, 2, 3))
+
+
+async def read_response(reader: FrameReader) -> Found | NotHeld:
+    return await reader.read_frame(msgspec.msgpack.Decoder(Found | NotHeld), 4096)
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -498,16 +501,18 @@ async def test_what_is_wanted_comes_in_order(stores: Any, streams: Any) -> None:
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
     unknown = ChunkId(bytes(32))
-    await near.write(frame(Want((ChunkId(digest(b"two")), unknown))) + frame(Want((ChunkId(one.object),))))
+    await near.write(
+        encode_frame(Want((ChunkId(digest(b"two")), unknown))) + encode_frame(Want((ChunkId(one.object),)))
+    )
     reader = FrameReader(near, 5)
-    assert await reader.answer() == Found(ChunkId(digest(b"two")), 3)
-    assert await reader.exactly(3) == b"two"
-    assert await reader.answer() == NotHeld(unknown)
-    found = await reader.answer()
+    assert await read_response(reader) == Found(ChunkId(digest(b"two")), 3)
+    assert await reader.read_exactly(3) == b"two"
+    assert await read_response(reader) == NotHeld(unknown)
+    found = await read_response(reader)
     assert isinstance(found, Found)
-    assert digest(await reader.exactly(found.size)) == one.object != two.object
+    assert digest(await reader.read_exactly(found.size)) == one.object != two.object
     await near.finish()
-    assert await reader.answer() is None
+    assert not await reader.has_more(5)
     served = await serving
     assert (served.chunks, served.not_held, served.violation) == (2, 1, "")
 
@@ -519,7 +524,7 @@ async def test_what_is_wanted_comes_in_order(stores: Any, streams: Any) -> None:
         b"\0\0\0\0",
         b"\0\0\0\5half",
         b"\0\0\0\x03" + msgspec.msgpack.encode([1, 2]),
-        frame(Found(ChunkId(bytes(32)), 1)),
+        encode_frame(Found(ChunkId(bytes(32)), 1)),
         b"\0\0\x08\x00" + b"\x91" * 2048,
     ],
 )
@@ -568,7 +573,7 @@ async def test_a_peer_that_takes_nothing_or_wants_nothing_is_dropped(
     data = noise(1_000_000)
     await put_bytes(store, data)
     near, far = streams()
-    await near.write(frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
     assert (await serve_objects(far, store)).violation == "it stalled"
     _, far = streams()
     assert (await serve_objects(far, store)).violation == "it stalled"
@@ -587,11 +592,11 @@ async def test_a_chunk_goes_out_in_pieces(stores: Any, streams: Any, noise: Any)
     near, far = streams()
     far.on_write = note
     serving = asyncio.create_task(serve_objects(far, store))
-    await near.write(frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
     await near.finish()
     reader = FrameReader(near, 5)
-    await reader.answer()
-    assert await reader.exactly(len(data)) == data
+    await read_response(reader)
+    assert await reader.read_exactly(len(data)) == data
     await serving
     assert sum(written) > len(data)
     assert max(written) <= transfer_module.WRITE_BYTES
@@ -603,7 +608,7 @@ async def test_a_peer_may_leave_in_the_middle(stores: Any, streams: Any, noise: 
     await put_bytes(store, data)
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
-    await near.write(frame(Want((ChunkId(digest(data)),))))
+    await near.write(encode_frame(Want((ChunkId(digest(data)),))))
     assert await near.read(10)
     await near.abort()
     served = await serving

@@ -1,0 +1,94 @@
+"""Length-prefixed framing for streams between nodes: a 4-byte big-endian length, then a MessagePack body.
+
+Object transfer, volume replication and snapshot RPCs all use it, each with its own size limits and timeouts.
+The peer is untrusted, so a length is checked before the body is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, TypeVar
+
+import msgspec
+
+from colla.model.errors import UNDECODABLE
+from colla.node.links import LinkStream
+
+LENGTH_BYTES: Final = 4
+READ_BYTES_MAX: Final = 256 * 1024
+
+T = TypeVar("T")
+
+
+class FrameError(Exception):
+    """The peer sent bytes that the stream's protocol does not allow."""
+
+
+class TruncatedStreamError(FrameError):
+    """The stream ended although more bytes were expected."""
+
+
+def encode_frame(message: msgspec.Struct) -> bytes:
+    """Encode a message with its length prefix."""
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(LENGTH_BYTES) + body
+
+
+class FrameReader:
+    """Reads frames and raw bytes from a stream, in order.
+
+    Every method may raise `LinkError` and `TimeoutError`.
+
+    Args:
+        idle_timeout_s: How long the peer may send nothing while bytes are expected. None means no limit.
+        read_ahead_bytes: How much to request from the stream even if less is needed, to save calls.
+    """
+
+    def __init__(self, stream: LinkStream, idle_timeout_s: float | None, read_ahead_bytes: int = 0) -> None:
+        self._stream, self._idle_timeout_s, self._read_ahead_bytes = stream, idle_timeout_s, read_ahead_bytes
+        self._buffer = b""
+
+    async def has_more(self, timeout_s: float | None) -> bool:
+        """Wait for the next byte, without consuming it. Return False if the peer ends the stream instead."""
+        if not self._buffer:
+            self._buffer = await self._read(LENGTH_BYTES, timeout_s)
+        return bool(self._buffer)
+
+    async def read_frame(self, decoder: msgspec.msgpack.Decoder[T], bytes_max: int) -> T:
+        """Read and decode the next frame.
+
+        Raises:
+            FrameError: The body is longer than `bytes_max`, cannot be decoded, or is truncated.
+        """
+        length = int.from_bytes(await self.read_exactly(LENGTH_BYTES))
+        if length > bytes_max:
+            raise FrameError(f"a frame of {length} bytes exceeds the limit of {bytes_max} bytes")
+        body = await self.read_exactly(length)
+        try:
+            return decoder.decode(body)
+        except UNDECODABLE as error:
+            raise FrameError(f"a frame cannot be decoded: {error}") from None
+
+    async def read_exactly(self, count: int) -> bytes:
+        """Read the next `count` bytes.
+
+        Raises:
+            TruncatedStreamError: The stream ended first.
+        """
+        # The parts are joined once at the end, because a growing buffer would copy each byte several times.
+        parts = [self._buffer]
+        missing = count - len(self._buffer)
+        while missing > 0:
+            data = await self._read(missing, self._idle_timeout_s)
+            if not data:
+                raise TruncatedStreamError("the stream ended unexpectedly")
+            parts.append(data)
+            missing -= len(data)
+        last = parts.pop()
+        used = len(last) + missing
+        self._buffer = last[used:]
+        return b"".join([*parts, last[:used]])
+
+    async def _read(self, needed_bytes: int, timeout_s: float | None) -> bytes:
+        async with asyncio.timeout(timeout_s):
+            return await self._stream.read(min(max(needed_bytes, self._read_ahead_bytes), READ_BYTES_MAX))
