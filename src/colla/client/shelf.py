@@ -27,7 +27,9 @@ from colla.client.compose.reading import Circumstances
 from colla.client.deploying import NOTHING_SAID, Said, name_like
 from colla.client.types import Question
 from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 
+CATALOG_VERSION: Final = 1
 FOLDER: Final = ".shelf"
 CATALOGUE_BYTES_MAX: Final = 32 << 20
 APPS_MAX: Final = 5000
@@ -175,7 +177,10 @@ class Shelf:
         found = []
         for path in self._folder.glob("*.json"):
             try:
-                found.append(msgspec.json.decode(path.read_bytes(), type=Catalogue))
+                content = path.read_bytes()
+                header = msgspec.json.decode(content, type=FormatHeader)
+                check_format_version(path, header.format_version, CATALOG_VERSION)
+                found.append(msgspec.json.decode(content, type=Catalogue))
             except UNDECODABLE:
                 raise CollaError(
                     "bad_catalogue", f"{path} is damaged.", "Delete it, and add its catalogue again."
@@ -200,7 +205,9 @@ class Shelf:
         catalogue = replace(catalogue, apps=own, left_out=len(catalogue.apps) - len(own))
         self._folder.mkdir(parents=True, exist_ok=True)
         fresh = self._path(source).with_suffix(".new")
-        fresh.write_bytes(msgspec.json.encode(catalogue))
+        fresh.write_bytes(
+            msgspec.json.encode({FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalogue))
+        )
         fresh.replace(self._path(source))
         return catalogue
 

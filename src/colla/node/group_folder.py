@@ -42,6 +42,7 @@ from colla.node.settings import (
     Settings,
     make_key,
     read_settings,
+    write_directory_version,
     write_settings,
 )
 
@@ -348,6 +349,7 @@ def _new_folder(home: Path, name: str) -> Iterator[Path]:
             "bad_home", f"{folder} cannot be made: {error.strerror}.", "Choose another folder with --home."
         ) from None
     try:
+        write_directory_version(fresh)
         yield fresh
         try:
             fresh.rename(folder)

@@ -40,6 +40,7 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.core.records.book import claims_records
 from colla.model.errors import CollaError, full_disk
+from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
 from colla.node.damaged_database import Log, readable_rows, restored
@@ -124,7 +125,7 @@ class RecordStore:
         """Everything that is durable, checked. Blocking; also the way back after a `PersistFailed`.
 
         Whatever was asked for before and has no outcome yet fails. Raises `CollaError`: `disk_full`,
-        `unreadable`, `disk_failed`, `store_too_new`, `already_running`.
+        `unreadable`, `disk_failed`, `format_too_new`, `already_running`.
         """
         self._generation += 1
         with self._using, _sqlite_errors(self._path):
@@ -254,12 +255,12 @@ class RecordStore:
                 raise _Damaged("the file is empty")
             with disk_errors(self._path):
                 if Log(self._path).lost_writes():
+                    # A repair would rewrite a newer database in the old format.
+                    check_format_version(self._path, _read_header_version(self._path), SCHEMA_VERSION)
                     raise _Damaged("its log of writes is damaged")
         connection = self._connection = _connect(self._path)
         found = connection.execute("PRAGMA user_version").fetchone()[0]
-        if found > SCHEMA_VERSION:
-            hint = "Update colla on this computer."
-            raise CollaError("store_too_new", f"{self._path} was written by a newer colla.", hint)
+        check_format_version(self._path, found, SCHEMA_VERSION)
         # Not `quick_check`: it does not compare the indices with the tables, and a wrong index makes duplicates.
         faults = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if faults != b"ok":
@@ -326,6 +327,16 @@ class RecordStore:
             # A database that cannot be closed in order is as after a crash: the next start mends it.
             with contextlib.suppress(sqlite3.Error):
                 connection.close()
+
+
+def _read_header_version(path: Path) -> int:
+    """Return `user_version` without letting SQLite recover the file; 0 if it has no SQLite header.
+
+    Source: https://www.sqlite.org/fileformat.html, section 1.3.
+    """
+    with path.open("rb") as file:
+        header = file.read(64)
+    return int.from_bytes(header[60:], signed=True) if header.startswith(b"SQLite format 3\0") else 0
 
 
 def _lock(path: Path) -> IO[str]:

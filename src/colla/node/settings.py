@@ -18,12 +18,17 @@ from msgspec import Meta
 from colla.client.home import SETTINGS_NAME
 from colla.model.contribution import GIVES_NOTHING, ISOLATIONS, Contribution
 from colla.model.errors import UNDECODABLE, CollaError
+from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
 from colla.node.durable_files import replace_file
 
 NODE_KEY = "node.key"
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
+SETTINGS_VERSION = 1
+DIRECTORY_VERSION = 1
+"""The version of a group's data directory: its layout, and all files in it that have no version of their own."""
+DIRECTORY_VERSION_NAME = "format-version"
 
 
 _Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}$")]
@@ -67,8 +72,11 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def read_settings(folder: Path) -> Settings:
     """Read `settings.toml`. Raises `CollaError("bad_settings")` that names the line or field."""
     path = folder / SETTINGS_NAME
+    _check_directory_version(folder)
     try:
         table = msgspec.toml.decode(path.read_bytes())
+        check_format_version(path, msgspec.convert(table, FormatHeader).format_version, SETTINGS_VERSION)
+        table.pop(FORMAT_VERSION_KEY, None)
         _check_words(path, table)
         return msgspec.convert(table, Settings)
     except FileNotFoundError:
@@ -79,6 +87,27 @@ def read_settings(folder: Path) -> Settings:
         raise CollaError(
             "bad_settings", f"{path} is not right: {error}.", "Correct that line, or restore the file."
         ) from None
+
+
+def _check_directory_version(folder: Path) -> None:
+    """Refuse a newer data directory. The settings are read first, so this check protects all other files."""
+    path = folder / DIRECTORY_VERSION_NAME
+    try:
+        found = int(path.read_bytes())
+    except FileNotFoundError:
+        return
+    except (OSError, ValueError) as error:
+        raise CollaError(
+            "bad_settings",
+            f"The format version in {path} cannot be read: {error}.",
+            f"Restore the file from a backup. If no newer colla has used {folder}, delete the file instead.",
+        ) from None
+    check_format_version(f"The data directory {folder}", found, DIRECTORY_VERSION)
+
+
+def write_directory_version(folder: Path) -> None:
+    """Record the format version of a new data directory. Raises `CollaError` if the write fails."""
+    replace_file(folder / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
 
 
 def _check_words(path: Path, table: dict[str, Any]) -> None:
@@ -114,7 +143,8 @@ def _unknown(path: Path, what: str, word: str, known: Iterable[str]) -> CollaErr
 
 def write_settings(folder: Path, settings: Settings) -> None:
     """Replace `settings.toml`. Raises `CollaError` (`disk_full`, `unreadable`, …) when the disk refuses."""
-    replace_file(folder / SETTINGS_NAME, msgspec.toml.encode(settings))
+    header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
+    replace_file(folder / SETTINGS_NAME, header + msgspec.toml.encode(settings))
 
 
 class KeptSettings:

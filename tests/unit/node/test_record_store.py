@@ -514,7 +514,7 @@ async def test_a_database_of_a_newer_version_is_left_alone(opener: Opener) -> No
     before = opener.path.read_bytes()
     with pytest.raises(CollaError) as caught:
         opener().load()
-    assert caught.value.code == "store_too_new"
+    assert caught.value.code == "format_too_new"
     assert opener.path.read_bytes() == before
 
 

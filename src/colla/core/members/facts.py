@@ -212,7 +212,7 @@ def decode_body(kind: str, data: bytes) -> Body | None:
 
 def kind_of(body: Body) -> str:
     """The kind in the record's key."""
-    return type(body).__name__.lower()
+    return str(body.__struct_config__.tag)
 
 
 def key_of(body: Body) -> Key:

@@ -59,6 +59,7 @@ from .wal import ROLLBACK, VERSIONS, WAL, page_bytes
 DEPLOYED: Final = OWN + b"/deployed"
 JOURNALLED: Final = OWN + b"/journalled-"
 """With the `ready_name` of a database, an empty file: the program was seen to write to that one through SQLite."""
+DEPLOYED_VERSION: Final = 1
 DEPLOYED_BYTES_MAX: Final = 64 << 20
 AGED_BYTES_MIN: Final = 64 << 20
 IN_APP: Final = APP.encode() + b"/"
@@ -240,9 +241,8 @@ class Laying:
                 copied.add(path)
                 brought |= {path: new} if kept else {}
         if brought != noted:
-            text = json.dumps(
-                {os.fsdecode(path): brought[path] for path in sorted(brought)}, indent=0
-            ).encode()
+            fingerprints = {os.fsdecode(path): brought[path] for path in sorted(brought)}
+            text = json.dumps({"format_version": DEPLOYED_VERSION, **fingerprints}, indent=0).encode()
             self._make(Entry(OWN, FOLDER, 0o700))
             self._make(Entry(DEPLOYED, FILE, mtime_ns=time.time_ns(), size=len(text)))
             with self._tree.open(DEPLOYED, os.O_WRONLY) as file:
@@ -272,6 +272,13 @@ class Laying:
             self._tree.open(DEPLOYED) as file,
         ):
             noted = json.loads(os.read(file, min(os.fstat(file).st_size, DEPLOYED_BYTES_MAX)))
+            version = noted.get("format_version", 1)
+            # This package runs without the rest of colla, so it cannot call `check_format_version`.
+            if isinstance(version, int) and version > DEPLOYED_VERSION:
+                raise OSError(
+                    f"{DEPLOYED.decode()} was written by a newer colla (format version {version}). "
+                    "Upgrade colla on this node"
+                )
             found = {os.fsencode(path): str(fingerprint) for path, fingerprint in noted.items()}
             return {path: found[path] for path in found if is_path(path) and path.startswith(IN_APP)}
         return None

@@ -44,9 +44,12 @@ from colla.environments.bridge.changes import (
     page_hash,
 )
 from colla.model.errors import UNDECODABLE, CollaError, full_disk
+from colla.model.formats import check_format_version
 from colla.model.keeping import NOWHERE, Branch, Position
 from colla.node.durable_files import disk_errors, sync_folder
 
+STORE_VERSION = 1
+"""The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 ROWS_AT_ONCE = 2048
 """What takes long is done in portions, between which writes have their turn."""
 SORTED_MAX = 16384
@@ -66,7 +69,7 @@ _OPENING = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
 PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
 """
-_SCHEMA = """
+_SCHEMA = f"""
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
 CREATE TABLE items (path BLOB, page INT, born INT, died INT, value BLOB, content INT, PRIMARY KEY (path, page, born)) WITHOUT ROWID;
 CREATE INDEX births ON items (born);
@@ -75,6 +78,7 @@ CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` eac
 CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
 CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
 CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
+PRAGMA user_version = {STORE_VERSION};
 COMMIT;
 """
 _SEEN = "born <= ?1 AND (died IS NULL OR died > ?1)"
@@ -155,6 +159,7 @@ class Store:
         with contextlib.ExitStack() as stack:
             self._db = stack.enter_context(contextlib.closing(sqlite3.connect(path, isolation_level=None)))
             self._db.executescript(_OPENING)
+            check_format_version(path, self._one("PRAGMA user_version"), STORE_VERSION)
             if not self._one("SELECT count(*) FROM sqlite_master"):
                 self._db.executescript(_SCHEMA)
             row = self._db.execute("SELECT CAST(value AS BLOB), hash FROM cover").fetchone()

@@ -26,9 +26,13 @@ import msgspec
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import FILE, FOLDER, LINK, OWN, PAGE_BYTES, Change, Entry, Pages
 from colla.model.errors import CollaError
+from colla.model.formats import check_format_version
 from colla.node.durable_files import disk_errors, sync_folder
 from colla.node.history.trees import PORTION_BYTES, Portion, Tree, portions
 
+EXPORT_VERSION: Final = 1
+VERSION_COMMENT: Final = "colla export format "
+"""The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
 SECRETS: Final = b"colla-secrets.json"
 """At the top of an archive: the service's secrets, in clear, by their names."""
 SECRETS_BYTES_MAX: Final = 1 << 20
@@ -67,7 +71,7 @@ class _Writing:
                 self._file.write(change.data)
                 continue
             self._file.seek(self._end)
-            self._start = self._end + self._file.write(_head(self._harmless(change)))
+            self._start = self._end + self._file.write(_head(self._harmless(change), is_first=not self._end))
             self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (OWN, SECRETS)
 
@@ -100,13 +104,15 @@ def _belongs(path: bytes, is_folder: bool, places: Sequence[bytes]) -> bool:
     )
 
 
-def _head(entry: Entry) -> bytes:
+def _head(entry: Entry, *, is_first: bool) -> bytes:
     info = tarfile.TarInfo(entry.path.decode(*TEXT))
     info.type, info.mode, info.uid, info.gid = TYPES[entry.kind], entry.mode, entry.uid, entry.gid
     info.size, info.linkname = entry.size, entry.target.decode(*TEXT)
     info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
     if entry.mtime_ns % 10**9:
         info.pax_headers = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}"}
+    if is_first:
+        info.pax_headers = {**info.pax_headers, "comment": f"{VERSION_COMMENT}{EXPORT_VERSION}"}
     return info.tobuf(tarfile.PAX_FORMAT, *TEXT)
 
 
@@ -201,6 +207,8 @@ class Archive:
     def _list(self) -> None:
         heads_bytes = 0
         for count, member in enumerate(self._tar):
+            if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
+                check_format_version(self._path, int(comment.removeprefix(VERSION_COMMENT)), EXPORT_VERSION)
             said = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
             heads_bytes += sum(len(text) + 16 for text in said)
             path = _path_of(member.name)

@@ -24,6 +24,7 @@ from colla.core.objects.names import NEEDS_MAX
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import BLOCK_BYTES, PAGE_BYTES, Change, Entry, Pages
 from colla.model.errors import UNDECODABLE
+from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import KEY, ObjectId, digest
 from colla.model.keeping import Count
 from colla.model.manifest import Chunk, FileManifest
@@ -33,6 +34,8 @@ from colla.node.durable_files import disk_errors
 from colla.node.history.trees import Portion, Tree, portions, unsound
 from colla.node.object_store import ObjectStore
 
+INDEX_VERSION: Final = 1
+"""The format version of a snapshot: its index and the packs that the index references."""
 PACK_BYTES: Final = 16 << 20
 NEW_MAX: Final = 256
 REUSED_MAX: Final = 512
@@ -79,6 +82,7 @@ class Index(msgspec.Struct, frozen=True):
     packs: tuple[Pack, ...] = ()
     entries: tuple[Listed, ...] = ()
     secrets: tuple[SealedSecret, ...] = ()
+    format_version: int = INDEX_VERSION
 
 
 class _Outline(msgspec.Struct, frozen=True):
@@ -104,7 +108,10 @@ def encode_index(index: Index) -> bytes:
 def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
     """Of a service that may keep so much; never less than is usual, since it may once have. Raises `CollaError("bad_data")`."""
     try:
-        outline = msgspec.msgpack.decode(_expanded(packed, INDEX_BYTES_MAX), type=_Outline)
+        plain = _expanded(packed, INDEX_BYTES_MAX)
+        header = msgspec.msgpack.decode(plain, type=FormatHeader)
+        check_format_version("The snapshot", header.format_version, INDEX_VERSION)
+        outline = msgspec.msgpack.decode(plain, type=_Outline)
         blocks_max = len(outline.entries) + max(kept_bytes_max, Keeps().bytes_max) // BLOCK_BYTES
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
             raise unsound("they are more than `bytes_max` in [keeps] allows")

@@ -371,6 +371,12 @@ class Index(msgspec.Struct, frozen=True, array_like=True):
     entries: Annotated[tuple[Entry, ...], Meta(min_length=1, max_length=FILES_MAX)]
 
 
+class _IndexHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first field, which all versions of the index have in common."""
+
+    version: int
+
+
 _index_decoder = msgspec.msgpack.Decoder(Index)
 
 
@@ -484,12 +490,12 @@ def write_unsealed(reader: SealedReader, place: Path, on_bytes: Callable[[int], 
 
 def _read_index(data: bytes) -> Index:
     try:
+        if msgspec.msgpack.decode(data, type=_IndexHeader).version > INDEX_VERSION:
+            hint = "Upgrade colla on this node."
+            raise BadManifest("The object was encrypted by a newer colla.", "manifest_too_new", hint)
         index = _index_decoder.decode(data)
     except UNDECODABLE as error:
         raise BadManifest(f"The index of the sealed object cannot be read: {error}.") from None
-    if index.version > INDEX_VERSION:
-        hint = "Update colla on this computer."
-        raise BadManifest("The object was sealed by a newer colla.", "manifest_too_new", hint)
     try:
         check_entries(index.entries)
     except BadPath as error:

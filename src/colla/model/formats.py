@@ -1,0 +1,40 @@
+"""Version checks for stored formats. docs/reference/on-disk-formats.md lists the formats.
+
+Data without a version is version 1. A reader checks the version before it interprets anything else, so that
+it never mistakes the data of a newer colla for corruption.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from colla.model.errors import CollaError
+
+FORMAT_VERSION_KEY: Final = "format_version"
+
+
+class FormatHeader(msgspec.Struct, frozen=True):
+    """The only key that all versions of a TOML, JSON or MessagePack map have in common."""
+
+    format_version: int = 1
+
+
+def check_format_version(subject: object, found: int, supported: int) -> None:
+    """Refuse data that was written in a newer format than this colla can read.
+
+    Args:
+        subject: The path or description of the data. The error message starts with it.
+        found: The version that the data declares.
+        supported: The newest version that the caller can read.
+    Raises:
+        CollaError: `format_too_new`. The caller must not repair, overwrite or delete the data.
+    """
+    if found > supported:
+        raise CollaError(
+            "format_too_new",
+            f"{subject} was written by a newer colla: it has format version {found}, and this colla reads "
+            f"versions up to {supported}.",
+            "Upgrade colla on this node. The data was not changed.",
+        )
