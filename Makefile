@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test check format lock clean
-.PHONY: docs screenshots a11y-setup trace-diff bench fuzz paper scale soak
+.PHONY: docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
 .PHONY: chaos chaos-volumes chaos-membership chaos-byzantine
 
 help: $(INSTALLED) ## install everything into .venv and list the targets
@@ -51,6 +51,9 @@ format: $(INSTALLED) ## format the code and apply automatic lint fixes
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference
 	@$(BIN)/python tools/reference.py
+
+docs-site: $(INSTALLED) ## build the documentation site in dist/site; a broken link fails the build
+	@$(BIN)/mkdocs build --strict
 
 screenshots: $(INSTALLED) ## record the images in docs/pictures from a real group (needs Chromium)
 	@PYTHONPATH=tests/support $(BIN)/python tools/picture.py
@@ -94,7 +97,7 @@ lock: $(INSTALLED) ## update requirements.lock after editing pyproject.toml (UPG
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)
 
 clean: ## remove .venv, build output and caches
-	@rm -rf .venv dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	@rm -rf .venv dist htmlcov .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	@find src lab tests benchmarks tools -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(INSTALLED): requirements.lock pyproject.toml tools/bootstrap.py
