@@ -21,12 +21,14 @@ import subprocess
 import sys
 from collections.abc import Generator
 from functools import cache
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import pytest
 import pytest_timeout
 from hypothesis import settings
+from nightly import PARTS, UnexpectedSkipCheck, part_of
 from patience import LOOK_S_MAX, Patience
 from tiers import TIERS, tier_of
 
@@ -69,6 +71,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=(*TIERS, "all"),
         help="run only the tests of this tier (default: run standard and extended tests, skip nightly tests)",
     )
+    parser.addoption(
+        "--part", choices=PARTS, help="run only this part of the nightly tier, and fail on unexpected skips"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -76,10 +81,20 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(PartitionWatch(config.getoption("lf", False)), "partition-watch")
+    if config.getoption("--part") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With `--part`, leave out the files that belong to other parts."""
+    part = config.getoption("--part")
+    if part and collection_path.suffix == ".py":
+        return part_of(collection_path.relative_to(config.rootpath).as_posix()) != part or None
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    tier = config.getoption("--tier")
+    tier = "nightly" if config.getoption("--part") else config.getoption("--tier")
     if tier in TIERS:
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
         items[:] = [item for item in items if tier_of(item) == tier]

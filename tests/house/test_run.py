@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
+from nightly import PARTS, PERMITTED_SKIPS
 
 SKIPPED_PARTITION = """
 import pytest
@@ -47,6 +49,13 @@ def test_inherited():
 @pytest.mark.extended
 def test_override():
     pass
+"""
+NIGHTLY_SKIP = """
+import pytest
+
+@pytest.mark.nightly
+def test_skipped():
+    pytest.skip({!r})
 """
 WITHOUT_THEIR_PROGRAMS = """
 import pytest
@@ -146,3 +155,38 @@ def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
     assert collect("standard") == ["cases[plain]"]
     assert collect("extended") == ["cases[longer]", "override"]
     assert collect("nightly") == ["cases[both]", "inherited"]
+
+
+def test_each_nightly_test_is_in_exactly_one_part(project: Path) -> None:
+    """Checks one file per listed path, and one file that no list names."""
+    prefixes = [prefix for prefixes in PARTS.values() for prefix in prefixes]
+    paths = [prefix if prefix.endswith(".py") else f"{prefix}test_new.py" for prefix in prefixes]
+    for path in paths:
+        (project / path).parent.mkdir(parents=True, exist_ok=True)
+        (project / path).write_text(NIGHTLY, "utf-8")
+    collected = []
+    for part in PARTS:
+        _, printed = run_tests(project, "", "--collect-only", "-q", "--part", part)
+        collected += re.findall(r"^(\S+)::test_", printed, re.MULTILINE)
+    assert sorted(collected) == sorted(paths)
+
+
+def test_the_paths_of_the_nightly_parts_exist(root: Path) -> None:
+    assert [path for paths in PARTS.values() for path in paths if not (root / path).exists()] == []
+
+
+def test_the_script_and_the_workflow_run_every_nightly_part(root: Path) -> None:
+    listed = subprocess.run([root / ".ci/nightly", "--list"], capture_output=True, text=True, check=True)
+    workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text("utf-8"))
+    assert listed.stdout.split() == [*PARTS, "coverage"]
+    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [*PARTS, "coverage"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"), [("fossil is not installed", 1), (next(iter(PERMITTED_SKIPS)), 0)]
+)
+def test_a_nightly_part_fails_on_a_skip_that_is_not_permitted(
+    project: Path, reason: str, expected: int
+) -> None:
+    status, printed = run_tests(project, NIGHTLY_SKIP.format(reason), "--part", "rest")
+    assert status == expected and "1 skipped" in printed, printed

@@ -1,0 +1,31 @@
+# shellcheck shell=bash
+# Setup that .ci/run and .ci/nightly share. Source this file from the root of the checkout.
+
+exec </dev/null
+export CI=true DEBIAN_FRONTEND=noninteractive
+
+# The Debian packages that the standard and extended tests need, as PROGRAM=PACKAGE.
+# shellcheck disable=SC2034
+TEST_PACKAGES=(
+  bwrap=bubblewrap ip=iproute2 iptables=iptables unshare=util-linux cc=build-essential
+  chromium=chromium npm=npm php=php-cli git=git wget=wget curl=curl debootstrap=debootstrap
+  newuidmap=uidmap podman=podman runc=runc conmon=conmon busybox=busybox-static
+  /usr/lib/postgresql=postgresql
+)
+
+# Install the package of each PROGRAM=PACKAGE argument whose program is missing. PROGRAM may also be an
+# absolute path. Returns 1 if something is missing and cannot be installed.
+install_packages() {
+  local pair program missing=()
+  for pair in "$@"; do
+    program=${pair%%=*}
+    [[ $program == /* && -e $program ]] || command -v "$program" >/dev/null || missing+=("${pair#*=}")
+  done
+  ((${#missing[@]})) || return 0
+  if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
+    echo "ci: cannot install ${missing[*]}: this needs root and apt-get" >&2
+    return 1
+  fi
+  echo "ci: installing ${missing[*]}"
+  timeout 300 apt-get update -qq && timeout 900 apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}

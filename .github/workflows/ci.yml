@@ -1,0 +1,48 @@
+# The scripts in .ci do all the work, so the same checks run on any Debian 12 machine.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    # This image is Debian 12 with Python 3.11, make and a current Node.js. The tests create namespaces,
+    # cgroups and containers, which needs privileges and a /tmp that is not on overlayfs.
+    container:
+      image: node:22-bookworm
+      options: --privileged --init --volume /tmp
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update -qq && apt-get install -y -qq python3-venv
+      - run: .ci/run
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    container:
+      image: node:22-bookworm
+      options: --privileged --init --volume /tmp
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [volume-faults, volume-apps, containers, deploy, cluster, rest, coverage]
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update -qq && apt-get install -y -qq python3-venv
+      - run: .ci/nightly ${{ matrix.part }}
+      - if: matrix.part == 'coverage'
+        uses: actions/upload-artifact@v4
+        with:
+          name: coverage
+          path: htmlcov

@@ -1,0 +1,70 @@
+"""The parts of `.ci/nightly`, and the skips that it permits."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+import pytest
+
+PARTS = {
+    "volume-faults": ("tests/cluster/test_data_faults.py",),
+    "volume-apps": (
+        "tests/cluster/test_kept_programs.py",
+        "tests/cluster/test_moving_data.py",
+        "tests/cluster/test_history.py",
+    ),
+    # Every test that uses the container engine is here, so that no two of them run at the same time.
+    "containers": (
+        "tests/conformance/",
+        "tests/cluster/test_environments.py",
+        "tests/cluster/test_households.py",
+        "tests/cluster/test_shelf.py",
+    ),
+    "deploy": ("tests/cluster/test_first_try.py", "tests/cluster/test_example_packages.py"),
+    "cluster": ("tests/cluster/",),
+    "rest": ("",),
+}
+"""Part name -> path prefixes. The first match wins, and `rest` matches every path."""
+
+PERMITTED_SKIPS = {
+    "it does not claim": "A conformance check does not apply to an environment without that capability.",
+    "COLLA_TEMPLATES": "The app catalog is third-party data that is not in the repository.",
+}
+"""Text in the reason of a skip -> why that skip is acceptable."""
+
+
+def part_of(nodeid: str) -> str:
+    """Return the name of the one part that runs the nightly test with this pytest node id."""
+    return next(name for name, prefixes in PARTS.items() if nodeid.startswith(prefixes))
+
+
+class UnexpectedSkipCheck:
+    """A pytest plugin that fails the run if a test or module is skipped for a reason that is not permitted."""
+
+    def __init__(self) -> None:
+        self.unexpected: list[str] = []
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+        if not report.skipped:
+            return
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
+        if not any(text in reason for text in PERMITTED_SKIPS):
+            self.unexpected.append(f"{report.nodeid}: {reason}")
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        self.pytest_runtest_logreport(report)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self.unexpected and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after pytest's own list of skips.
+    def pytest_terminal_summary(
+        self, terminalreporter: pytest.TerminalReporter
+    ) -> Generator[None, None, None]:
+        outcome = yield
+        if self.unexpected:
+            terminalreporter.section("skips that tests/support/nightly.py does not permit", red=True)
+            terminalreporter.line("\n".join(self.unexpected))
+        return outcome
