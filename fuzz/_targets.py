@@ -15,6 +15,7 @@ from _victim import Victim, recorded_frames, talk
 from colla.access.http1 import BrokenAnswer, ChunkedBody, parse_head
 from colla.core.contract.codec import UnknownMessage
 from colla.core.members.tickets import read_ticket, write_ticket
+from colla.http_head import MalformedHeadError, encode_head, parse_request_head
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import GroupId
 from colla.model.manifest import (
@@ -220,6 +221,26 @@ def seeds_of_answers() -> Iterator[bytes]:
     yield b"5;name=value\r\nhello\r\n10\r\n0123456789abcdef\r\n0\r\nTrailer: x\r\n\r\n"
 
 
+def make_request() -> Feed:
+    """Check that a request head which the parser accepts has the same meaning after it is encoded again."""
+
+    def feed(data: bytes) -> None:
+        try:
+            head = parse_request_head(data)
+        except MalformedHeadError:
+            return
+        encoded = encode_head(f"{head.method} {head.target} {head.version}", head.headers)
+        assert encoded.count(b"\n") == encoded.count(b"\r") == len(head.headers) + 2, "a line was smuggled"
+        assert parse_request_head(encoded) == head
+
+    return feed
+
+
+def seeds_of_requests() -> Iterator[bytes]:
+    yield b"POST /a?b=c HTTP/1.1\r\nHost: localhost\r\nContent-Length:5 \r\nCookie: a=1\r\n\r\n"
+    yield b"CONNECT example.org:443 HTTP/1.0"
+
+
 def make_manifest() -> Feed:
     def feed(data: bytes) -> None:
         try:
@@ -286,6 +307,7 @@ TARGETS = {
     "stream": Target("frames on a stream between nodes", make_stream, seeds_of_streams),
     "manifest": Target("manifests of objects", make_manifest, seeds_of_manifests),
     "answer": Target("what a replica answers over HTTP", make_answer, seeds_of_answers),
+    "request": Target("the head of an HTTP request", make_request, seeds_of_requests),
     "frames": Target("a node's agents, fed by a hostile member's node", make_frames, frames_of_nodes),
     "member": Target(
         "a node's agents, fed with well-signed records of any content", make_member, seeds_of_members

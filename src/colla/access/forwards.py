@@ -48,6 +48,7 @@ from colla.access.interface import (
 )
 from colla.access.reception import Reception, TurnedAway
 from colla.access.tunnels import BUFFER_BYTES, Connections, SocketStream, pump
+from colla.http_head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import Port
 
@@ -219,8 +220,7 @@ def port_called(located: Located, words: str) -> Port:
 
 def _headers_for_here(head: str) -> dict[str, str]:
     """The headers of a request. Raises `TurnedAway` unless it names this computer: a page's own name may lead here (DNS rebinding)."""
-    lines = (line.partition(":") for line in head.split("\r\n")[1:])
-    headers = {"Host": "localhost"} | {name.title(): value.strip() for name, _, value in lines}
+    headers = {"Host": "localhost"} | {name.title(): value for name, value in split_head(head)[1]}
     if not isinstance(meaning([headers["Host"]]), FrontPage | ByName):
         raise TurnedAway(
             421, "host_foreign", "This port is asked for as 127.0.0.1 or localhost, by no other name."
@@ -238,7 +238,7 @@ class _NoBrowser(SocketStream):
         if self._passed:
             return data
         self._passed = True
-        while _MAY_BE_HTTP.match(data) and b"\r\n\r\n" not in data:
+        while _MAY_BE_HTTP.match(data) and HEAD_END not in data:
             if len(data) >= min(at_most, HEAD_BYTES_MAX):
                 raise TunnelError("malformed", "it begins like a request whose head is too long")
             if not (more := await super().read(at_most - len(data))):
@@ -246,7 +246,7 @@ class _NoBrowser(SocketStream):
             data += more
         if _MAY_BE_HTTP.match(data):
             try:
-                headers = _headers_for_here(data.partition(b"\r\n\r\n")[0].decode("latin-1"))
+                headers = _headers_for_here(data.partition(HEAD_END)[0].decode("latin-1"))
                 if "Origin" in headers or "Sec-Fetch-Site" in headers:
                     raise TurnedAway(403, "not_for_browsers", "Browsers reach this service by `colla open`.")
             except TurnedAway as refusal:

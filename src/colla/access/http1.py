@@ -14,9 +14,9 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from colla.access.interface import ByteStream
+from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_response_head
 
 HEAD_BYTES_MAX = 64 * 1024
-HEADERS_MAX = 200
 INTERIM_ANSWERS_MAX = 8
 """How many 1xx answers are skipped before one that counts."""
 PIECE_BYTES = 128 * 1024
@@ -38,8 +38,6 @@ HOP_BY_HOP = frozenset(
 )
 """Headers about one connection only (RFC 9110 section 7.6.1), which are never passed on."""
 
-_STATUS_LINE = re.compile(r"HTTP/1\.([01]) ([1-5]\d\d)(?: ([^\r\n\0]*))?", re.ASCII)
-_HEADER_LINE = re.compile(r"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*([^\r\n\0]*)", re.ASCII)
 _DIGITS = re.compile(r"\d{1,18}", re.ASCII)
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?")
 
@@ -97,10 +95,7 @@ def listed(value: str) -> list[str]:
 
 def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]]) -> bytes:
     """The head of a request, with the blank line that ends it. The caller vouches for what it contains."""
-    lines = [f"{method} {target} HTTP/1.1\r\n"]
-    lines += [f"{name}: {value}\r\n" for name, value in headers]
-    lines.append("\r\n")
-    return "".join(lines).encode("utf-8", "surrogateescape")
+    return encode_head(f"{method} {target} HTTP/1.1", headers, "utf-8")
 
 
 def parse_head(raw: bytes, method: str) -> AnswerHead:
@@ -109,29 +104,19 @@ def parse_head(raw: bytes, method: str) -> AnswerHead:
     Raises `BrokenAnswer` on anything malformed or ambiguous.
     """
     try:
-        text = raw.decode()
-    except UnicodeDecodeError:
-        text = raw.decode("latin-1")
-    status_line, *lines = text.split("\r\n")
-    match = _STATUS_LINE.fullmatch(status_line)
-    if match is None:
-        raise BrokenAnswer("the replica does not speak HTTP/1.1")
-    if len(lines) > HEADERS_MAX:
-        raise BrokenAnswer("the answer has too many headers")
+        parsed = parse_response_head(raw)
+    except MalformedHeadError as error:
+        raise BrokenAnswer(f"the replica sent a malformed response: {error}") from None
     headers: Headers = []
     about_framing: dict[str, list[str]] = {}
-    for line in lines:
-        header = _HEADER_LINE.fullmatch(line)
-        if header is None:
-            raise BrokenAnswer("the answer has a malformed header")
-        name, value = header[1], header[2].rstrip(" \t")
+    for name, value in parsed.headers:
         lowered = name.lower()
         if lowered in _TELLING:
             about_framing.setdefault(lowered, []).append(value)
         if lowered not in HOP_BY_HOP:
             headers.append((name, value))
-    head = AnswerHead(int(match[2]), match[3] or "", headers)
-    _understand(head, match[1] == "1", method, about_framing)
+    head = AnswerHead(parsed.status, parsed.reason, headers)
+    _understand(head, parsed.version == "HTTP/1.1", method, about_framing)
     return head
 
 
@@ -222,7 +207,7 @@ class Conversation:
 
     async def _raw_head(self) -> bytes:
         buffer = self._buffer
-        while (end := buffer.find(b"\r\n\r\n")) < 0:
+        while (end := buffer.find(HEAD_END)) < 0:
             if len(buffer) > HEAD_BYTES_MAX:
                 raise BrokenAnswer("the head of the answer is too long")
             data = await self.stream.read(PIECE_BYTES)

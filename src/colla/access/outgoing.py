@@ -20,6 +20,7 @@ import msgspec
 import psutil
 
 from colla.access.tunnels import BUFFER_BYTES, SocketStream, pump
+from colla.http_head import HEAD_END, encode_head, encode_text_response, parse_request_head
 
 HEAD_BYTES_MAX: Final = 16 << 10
 HEAD_S_MAX: Final = 10.0
@@ -63,9 +64,7 @@ async def serve_outgoing(
         wanted = read_head(await _head(reader))
         far = await _connect(wanted, home)
     except Refused as refused:
-        body = f"{refused.why}\n".encode()
-        about = f"HTTP/1.1 {refused.status}\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\n"
-        await client.write(f"{about}Connection: close\r\n\r\n".encode() + body)
+        await client.write(encode_text_response(refused.status, refused.why))
         await client.finish()
         return
     try:
@@ -78,7 +77,7 @@ async def serve_outgoing(
 async def _head(reader: asyncio.StreamReader) -> bytes:
     try:
         async with asyncio.timeout(HEAD_S_MAX):
-            return await reader.readuntil(b"\r\n\r\n")
+            return await reader.readuntil(HEAD_END)
     except (TimeoutError, asyncio.LimitOverrunError, asyncio.IncompleteReadError):
         raise Refused("400 Bad Request", "The request did not come, or is too long.") from None
 
@@ -86,14 +85,13 @@ async def _head(reader: asyncio.StreamReader) -> bytes:
 def read_head(head: bytes) -> Wanted:
     """Where a request leads. Raises `Refused`."""
     try:
-        line, *headers = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
-        method, target, version = line.split(" ")
+        method, target, version, headers = parse_request_head(head)
         connecting = method == "CONNECT"
         parts = urlsplit(f"//{target}" if connecting else target)
         port = parts.port or (None if connecting else 80)
     except ValueError:
         raise Refused("400 Bad Request", "The request is not right.") from None
-    if not parts.hostname or port is None or version not in ("HTTP/1.1", "HTTP/1.0"):
+    if not parts.hostname or port is None:
         raise Refused("400 Bad Request", "The request names no address.")
     if connecting:
         return Wanted(parts.hostname, port, b"")
@@ -101,14 +99,9 @@ def read_head(head: bytes) -> Wanted:
         raise Refused("400 Bad Request", "Plain requests are for http:// only.")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     dropped = ("proxy-", "connection:", "keep-alive:", "host:")
-    kept = [header for header in headers if not header.lower().startswith(dropped)]
-    lines = [
-        f"{method} {path} {version}",
-        f"Host: {parts.netloc.rpartition('@')[2]}",
-        "Connection: close",
-        *kept,
-    ]
-    return Wanted(parts.hostname, port, "\r\n".join([*lines, "", ""]).encode("latin-1"))
+    kept = [(name, value) for name, value in headers if not f"{name.lower()}:".startswith(dropped)]
+    own = [("Host", parts.netloc.rpartition("@")[2]), ("Connection", "close")]
+    return Wanted(parts.hostname, port, encode_head(f"{method} {path} {version}", own + kept))
 
 
 async def _connect(wanted: Wanted, home: Sequence[str]) -> SocketStream:

@@ -20,23 +20,29 @@ from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from http import HTTPStatus
 
-from colla.access.http1 import HEAD_BYTES_MAX, HEADERS_MAX, ChunkedBody
+from colla.access.http1 import HEAD_BYTES_MAX, ChunkedBody
 from colla.access.interface import ByteStream
+from colla.http_head import (
+    HEAD_END,
+    HeaderList,
+    MalformedHeadError,
+    encode_head,
+    encode_text_response,
+    parse_request_head,
+    parse_status,
+    split_head,
+)
 
 UNCONNECTED_S = 5.0
 """How long a stream may idle with no connection behind it, whose end would tell of the program's. Above the courier's `IDLE_S`."""
 
 _BEGINNING = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
-_REQUEST = re.compile(
-    rb"([A-Z][A-Z_-]{0,31}) [!-~\x80-\xff]++ HTTP/1\.([01])(?:\r\n[!#-'*+.^-`|~0-9A-Za-z-]++:[\t -~\x80-\xff]*+)*+"
-)
+_METHOD = re.compile(r"[A-Z][A-Z_-]{0,31}")
 # For CGI, WSGI and PHP an underscore or a dot in a name is a hyphen: only names of letters, digits and hyphens pass.
-_TAKEN_OUT = re.compile(
-    rb"\r\n(content-length|transfer-encoding|connection|upgrade|x-colla-[^:]*|[a-z0-9-]*+[^:]+):([^\r]*)",
-    re.IGNORECASE,
+_FORWARDED_NAME = re.compile(
+    r"(?!x-colla-|(?:content-length|transfer-encoding|connection|upgrade)\Z)[a-z0-9-]+"
 )
-_STATUS = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
-_FRAMING = re.compile(rb"\r\n(?:content-length:[ \t]*(\d{1,18})|transfer-encoding:)")
+_LENGTH = re.compile(r"[0-9]{1,18}")
 _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
 
 
@@ -45,11 +51,8 @@ class TurnedAway(Exception):
 
     def __init__(self, status: int, code: str, text: str) -> None:
         super().__init__(text)
-        body = f"{text}\n".encode()
-        self.answer = (
-            f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: text/plain; charset=utf-8\r\n"
-            f"X-Colla-Error: {code}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-        ).encode() + body
+        status_text = f"{status} {HTTPStatus(status).phrase}"
+        self.answer = encode_text_response(status_text, text, ("X-Colla-Error", code))
 
 
 def _not_http() -> TurnedAway:
@@ -67,34 +70,41 @@ class _Request:
     __slots__ = ("chunks", "has_body", "head", "last", "left_bytes", "method", "upgrade")
 
     def __init__(self, raw: bytes) -> None:
-        match = _REQUEST.fullmatch(raw)
-        if match is None or match[1] == b"CONNECT" or raw.count(b"\n") > HEADERS_MAX:
+        try:
+            method, target, version, headers = parse_request_head(raw)
+        except MalformedHeadError:
+            raise _not_http() from None
+        if method == "CONNECT" or not _METHOD.fullmatch(method):
             raise _not_http()
-        self.head, self.method, self.last = raw, match[1], match[2] == b"0"
-        self.upgrade = self.has_body = False
+        forwarded: HeaderList = []
+        removed: dict[str, list[str]] = {}
+        for name, value in headers:
+            if _FORWARDED_NAME.fullmatch(lowered := name.lower()):
+                forwarded.append((name, value))
+            else:
+                removed.setdefault(lowered, []).append(value.lower())
+        self.method, self.last = method, version == "HTTP/1.0"
         self.left_bytes = 0
         self.chunks: ChunkedBody | None = None
-        if taken := _TAKEN_OUT.findall(raw):
-            said: dict[bytes, list[bytes]] = {}
-            for name, value in taken:
-                said.setdefault(name.lower(), []).append(value.strip(b" \t").lower())
-            self.head = _TAKEN_OUT.sub(b"", raw)
-            self._frame(said.get(b"content-length", []), said.get(b"transfer-encoding", []))
-            self.last |= any(b"close" in value for value in said.get(b"connection", ()))
-            self.upgrade = said.get(b"upgrade") == [b"websocket"] and not (self.has_body or self.last)
+        forwarded += self._frame(removed.get("content-length", []), removed.get("transfer-encoding", []))
+        self.head = encode_head(f"{method} {target} {version}", forwarded).removesuffix(HEAD_END)
+        self.has_body = not self.whole
+        self.last |= any("close" in value for value in removed.get("connection", ()))
+        self.upgrade = removed.get("upgrade") == ["websocket"] and not (self.has_body or self.last)
 
-    def _frame(self, lengths: list[bytes], encodings: list[bytes]) -> None:
+    def _frame(self, lengths: list[str], encodings: list[str]) -> HeaderList:
+        """Determine how the body is delimited, and return the header that tells the program."""
         if encodings:
-            if lengths or encodings != [b"chunked"] or self.last:
+            if lengths or encodings != ["chunked"] or self.last:
                 raise _not_http()
             self.chunks = ChunkedBody()
-            self.head += b"\r\nTransfer-Encoding: chunked"
-        elif lengths:
-            if len(lengths) > 1 or len(lengths[0]) > 18 or not lengths[0].isdigit():
+            return [("Transfer-Encoding", "chunked")]
+        if lengths:
+            if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
                 raise _not_http()
             self.left_bytes = int(lengths[0])
-            self.head += b"\r\nContent-Length: %d" % self.left_bytes
-        self.has_body = not self.whole
+            return [("Content-Length", str(self.left_bytes))]
+        return []
 
     @property
     def whole(self) -> bool:
@@ -165,7 +175,7 @@ class Reception:
 
     async def _begin(self, data: bytes) -> bytes:
         """Pass on the request with which `data` begins, once its head is whole; returns what follows it."""
-        raw, whole, rest = data.lstrip(b"\r\n").partition(b"\r\n\r\n")
+        raw, whole, rest = data.lstrip(b"\r\n").partition(HEAD_END)
         if len(raw) > HEAD_BYTES_MAX:
             raise TurnedAway(431, "head_too_long", f"Send at most {HEAD_BYTES_MAX} bytes of headers.")
         if not whole:
@@ -189,7 +199,7 @@ class Reception:
         self._request, self._request_begun = request, b""
         self._await(_Awaited.END if request.last else _Awaited.HEAD)
         piece, rest = request.body_in(rest)
-        await self._behind.write(head + b"\r\n\r\n" + piece)
+        await self._behind.write(head + HEAD_END + piece)
         return rest
 
     async def finish(self) -> None:
@@ -253,16 +263,16 @@ class Reception:
     def _follow_head(self, data: bytes) -> bytes:
         request = self._request
         assert request is not None
-        end = data.find(b"\r\n\r\n")
+        end = data.find(HEAD_END)
         if end < 0 and len(data) <= HEAD_BYTES_MAX and b"\n\n" not in data:
             self._answer_begun = data
             return b""
         self._answer_begun = b""
-        match = _STATUS.match(data)
-        if end < 0 or match is None:
+        status = parse_status(data)
+        if end < 0 or status is None:
             self._await(_Awaited.END)
             return data
-        head, status = data[: end + 4], int(match[1])
+        head = data[: end + 4]
         if status == 101:
             self._await(_Awaited.ANYTHING if request.upgrade else _Awaited.END)
         elif status >= 200:
@@ -277,13 +287,16 @@ class Reception:
         """What follows this head of an answer."""
         if not request.whole:
             return _Awaited.END
-        if request.method == b"HEAD" or status in (204, 304):
+        if request.method == "HEAD" or status in (204, 304):
             return _Awaited.NOTHING
-        framing = _FRAMING.search(head.lower())
-        if framing is None:
-            return _Awaited.END
-        self._left_bytes, self._chunks = (int(framing[1]), None) if framing[1] else (0, ChunkedBody())
-        return _Awaited.BODY if self._left_bytes or self._chunks else _Awaited.NOTHING
+        for name, value in split_head(head.removesuffix(HEAD_END).lower().decode("latin-1"))[1]:
+            if name == "transfer-encoding":
+                self._chunks = ChunkedBody()
+                return _Awaited.BODY
+            if name == "content-length" and (length := _LENGTH.match(value)):
+                self._left_bytes, self._chunks = int(length[0]), None
+                return _Awaited.BODY if self._left_bytes else _Awaited.NOTHING
+        return _Awaited.END
 
     def _follow_body(self, data: bytes) -> bytes:
         if self._chunks is not None:

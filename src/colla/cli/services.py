@@ -52,6 +52,7 @@ from colla.client.types import (
     WhyReport,
     WrittenAnswer,
 )
+from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
@@ -407,12 +408,8 @@ async def _first_page_fails(url: str) -> bool:
     host = url.split("/")[2]
     try:
         async with asyncio.timeout(VISIT_S):
-            reader, writer = await asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
-            try:
-                writer.write(f"GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
-                return (await reader.readline()).split()[1:2] in ([b"500"], [b"502"])
-            finally:
-                writer.close()
+            connect = asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
+            return await probe(connect, "/", ("Host", host)) in (500, 502)
     except OSError:
         return False
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -20,6 +19,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from colla.client import types
+from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 
@@ -103,18 +103,17 @@ class Client:
             )
         data = b"" if body is None else msgspec.json.encode(body)
         target = f"/{types.API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
-        head = (
-            f"{method} {target} HTTP/1.1\r\nHost: colla\r\nConnection: close\r\n{types.TOKEN_HEADER}: {self._token}\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"
-        )
+        headers = {"Host": "colla", "Connection": "close", types.TOKEN_HEADER: self._token}
+        headers |= {"Content-Type": "application/json", "Content-Length": str(len(data))}
+        head = encode_head(f"{method} {target} HTTP/1.1", headers.items(), "utf-8")
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket)
             self._connections[writer] = None
             try:
-                writer.write(head.encode() + data)
-                answer = await reader.readuntil(b"\r\n\r\n")
+                writer.write(head + data)
+                answer = parse_response_head(await reader.readuntil(HEAD_END))
                 pieces = _body(reader, answer)
-                if int(answer.split(maxsplit=2)[1]) >= 400:
+                if answer.status >= 400:
                     error = msgspec.json.decode(b"".join([one async for one in pieces]), type=types.ApiError)
                     raise CollaError(error.code, error.message, error.hint)
                 async for piece in pieces:
@@ -661,11 +660,11 @@ class Subscription:
             self._told, self._untold = place, 0
 
 
-async def _body(reader: asyncio.StreamReader, head: bytes) -> AsyncIterator[bytes]:
+async def _body(reader: asyncio.StreamReader, head: HttpResponseHead) -> AsyncIterator[bytes]:
     """What follows the head, of a known length or in chunks. Raises `EOFError` when it ends early."""
-    length = re.search(rb"\r\ncontent-length: *(\d+)", head.lower())
+    length = next((value for name, value in head.headers if name.lower() == "content-length"), None)
     if length is not None:
-        yield await reader.readexactly(int(length[1]))
+        yield await reader.readexactly(int(length))
         return
     while size := int(await reader.readuntil(b"\r\n"), 16):
         yield (await reader.readexactly(size + 2))[:-2]

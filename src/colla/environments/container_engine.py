@@ -35,6 +35,7 @@ from colla.environments.container_image import Image
 from colla.environments.control_groups import CONTROLLERS
 from colla.environments.protocol import EnvironmentFault
 from colla.environments.runtime import Identity, RuntimeFolder, fault, kill_tree, write_whole
+from colla.http_head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
 
 LIBPOD: Final = "/v4.0.0/libpod"
@@ -293,7 +294,6 @@ NOT_FOUND: Final = 127
 """The code of a command that there is not, as shells have it."""
 SIGNALS: Final = range(129, 128 + 65)
 """Codes by which engines and shells tell of a signal."""
-_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _MISSING = re.compile(r"executable file not found|no such file or directory", re.IGNORECASE)
 
 
@@ -378,17 +378,19 @@ async def open_stream(
     url: str, path: str, body: bytes = b""
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """A call whose answer is what a program writes. Raises `EnvironmentFault`."""
-    head = (
-        f"POST {path} HTTP/1.1\r\nHost: engine\r\nContent-Type: application/json\r\n"
-        f"Connection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: {len(body)}\r\n\r\n"
-    )
+    headers = {
+        "Host": "engine",
+        "Content-Type": "application/json",
+        "Connection": "Upgrade",
+        "Upgrade": "tcp",
+    }
+    head = encode_head(f"POST {path} HTTP/1.1", [*headers.items(), ("Content-Length", len(body))])
     with ExitStack() as unless_begun:
         try:
             reader, writer = await asyncio.open_unix_connection(url.removeprefix(UNIX), limit=HEAD_BYTES_MAX)
             unless_begun.callback(writer.close)
-            writer.write(head.encode("ascii") + body)
-            status = _STATUS.match(await reader.readuntil(b"\r\n\r\n"))
-            if status is None or status[1] != b"101":
+            writer.write(head + body)
+            if parse_status(await reader.readuntil(HEAD_END)) != 101:
                 raise fault("engine_refused", _refusal(await reader.read(REFUSAL_BYTES_MAX)))
         except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             raise fault("engine_failed", f"The container engine failed: {error}.", retryable=True) from None

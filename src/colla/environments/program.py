@@ -81,6 +81,7 @@ from colla.environments.runtime import (
     remove_tree,
     write_whole,
 )
+from colla.http_head import probe
 from colla.model.service import HealthCheck, LimitName
 
 # -- what a kind of environment adds --------------------------------------------------------------------------
@@ -187,7 +188,6 @@ HEALTHY_BELOW: Final = 400
 KEPT_S: Final = 0.1
 """A connection that is open for so long is kept."""
 _PATH = re.compile(r"/[!-~]{0,2000}")
-_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 
 
 def check_health_check(health: HealthCheck) -> None:
@@ -204,35 +204,19 @@ def check_health_check(health: HealthCheck) -> None:
         raise fault("health_check_malformed", "The numbers of a health check are above zero.")
 
 
-async def _ask(socket: Path, path: str) -> bytes:
-    """The first line of the answer. Raises `OSError`, `ValueError` when it is too long."""
-    reader, writer = await asyncio.open_unix_connection(str(socket))
-    try:
-        request = (
-            f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUser-Agent: colla-health\r\nConnection: close\r\n\r\n"
-        )
-        writer.write(request.encode("ascii"))
-        await writer.drain()
-        return await reader.readline()
-    finally:
-        writer.close()
-        with suppress(OSError):
-            await writer.wait_closed()
-
-
 async def problem_of(socket: Path, path: str, timeout_s: float) -> str:
     """Empty when the replica is healthy, otherwise what is wrong with it."""
     try:
         async with asyncio.timeout(timeout_s):
-            line = await _ask(socket, path)
+            connect = asyncio.open_unix_connection(str(socket))
+            status = await probe(connect, path, ("Host", "localhost"), ("User-Agent", "colla-health"))
     except TimeoutError:
         return f"no answer to GET {path} within {timeout_s:g} s"
     except (OSError, ValueError) as error:
         return f"GET {path} failed: {error}"
-    status = _STATUS.match(line)
     if status is None:
         return f"GET {path} was not answered in HTTP"
-    return "" if int(status[1]) < HEALTHY_BELOW else f"GET {path} was answered with {int(status[1])}"
+    return "" if status < HEALTHY_BELOW else f"GET {path} was answered with {status}"
 
 
 async def problem_of_connecting(socket: Path, timeout_s: float) -> str:

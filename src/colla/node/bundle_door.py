@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +22,7 @@ from colla.client.bundle import ADDRESS, find_bundle, invitation_line, needs
 from colla.client.types import InstallReport
 from colla.core.members.tickets import fate, read_ticket
 from colla.core.node import Core
+from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
@@ -178,13 +178,14 @@ class BundleDoor:
         self._waiting[writer] = None
         try:
             try:
-                head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), HEAD_S)
+                head = await asyncio.wait_for(reader.readuntil(HEAD_END), HEAD_S)
             finally:
                 self._waiting.pop(writer, None)
-            asked, bundle = re.match(rb"GET /([0-9a-f]+) ", head), self._bundle
-            if asked and bundle and asked[1].decode() in map(bundle.path, self._tickets()):
+            request, bundle = parse_request_head(head), self._bundle
+            paths = [f"/{bundle.path(token)}" for token in self._tickets()] if bundle else []
+            if bundle and request.method == "GET" and request.target in paths:
                 await self._send(bundle, writer)
-        except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+        except (OSError, MalformedHeadError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             log.debug("a visit at the bundle's door ended early: %r", error)
         finally:
             writer.close()
@@ -192,7 +193,7 @@ class BundleDoor:
     async def _send(self, bundle: Bundle, writer: asyncio.StreamWriter) -> None:
         if self._sending >= SENDING_MAX:
             return
-        writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n" % bundle.size_bytes)
+        writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
         self._sending += 1
         try:
             async with asyncio.timeout(SEND_S):

@@ -55,6 +55,7 @@ def test_requests_are_understood() -> None:
     [
         b"CONNECT example.org HTTP/1.1", b"GET / HTTP/1.1", b"GET https://x/ HTTP/1.1", b"CONNECT x:99999 HTTP/1.1", b"",
         b"GET ftp://x/ HTTP/1.1", b"CONNECT x:1 HTTP/2", b"a b c d",
+        b"GET http://x/ HTTP/1.1\r\nA: b\nHost: elsewhere",
     ],
 )  # fmt: skip
 def test_what_is_no_request_is_refused(head: bytes) -> None:

@@ -71,6 +71,7 @@ async def test_who_asks_is_said_in_each_request_and_by_nobody_else(converse):
         GET + b"X-Colla-Member : anna\r\n\r\n",
         GET + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n",
         GET + b"Content-Length: +1\r\n\r\n",
+        GET + b"Content-Length: \xb2\r\n\r\n",
         GET + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
         GET + b"Transfer-Encoding: xchunked\r\n\r\n",
         GET + b"A: b\r\n" * 201 + b"\r\n",
