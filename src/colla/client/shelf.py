@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.atomic_file import write_atomically
 from colla.client.compose.project import read_compose
 from colla.client.compose.reading import Circumstances
 from colla.client.deploying import NOTHING_SAID, Said, name_like
@@ -204,11 +205,8 @@ class Shelf:
         own = tuple(app for app in catalogue.apps if app.name not in taken)
         catalogue = replace(catalogue, apps=own, left_out=len(catalogue.apps) - len(own))
         self._folder.mkdir(parents=True, exist_ok=True)
-        fresh = self._path(source).with_suffix(".new")
-        fresh.write_bytes(
-            msgspec.json.encode({FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalogue))
-        )
-        fresh.replace(self._path(source))
+        stored = {FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalogue)
+        write_atomically(self._path(source), msgspec.json.encode(stored))
         return catalogue
 
     def remove(self, source: str) -> None:

@@ -31,10 +31,11 @@ from urllib.parse import quote
 
 import msgspec
 
+from colla.atomic_file import write_atomically
 from colla.environments.container_image import Image
 from colla.environments.control_groups import CONTROLLERS
 from colla.environments.protocol import EnvironmentFault
-from colla.environments.runtime import Identity, RuntimeFolder, fault, kill_tree, write_whole
+from colla.environments.runtime import Identity, RuntimeFolder, fault, kill_tree
 from colla.http_head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
 
@@ -243,7 +244,7 @@ def _serve_podman(runtime: RuntimeFolder) -> str:
             cwd=runtime.path,
             start_new_session=True,
         )
-    write_whole(runtime.path / SERVICE_NAME, msgspec.json.encode(Identity.of(process.pid)))
+    write_atomically(runtime.path / SERVICE_NAME, msgspec.json.encode(Identity.of(process.pid)))
     deadline = time.monotonic() + SERVICE_START_S
     while time.monotonic() < deadline and process.poll() is None:
         if path.exists():

@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 import msgspec
 from aiohttp import web
 
+from colla.atomic_file import write_atomically
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
     CALLS,
@@ -79,7 +80,6 @@ from colla.environments.runtime import (
     fault,
     listen_on,
     remove_tree,
-    write_whole,
 )
 from colla.http_head import probe
 from colla.model.service import HealthCheck, LimitName
@@ -893,7 +893,7 @@ async def serve(driver: Driver, folder: RuntimeFolder) -> None:
         colla_environment=PROTOCOL_VERSION, kind=driver.info.kind, socket=str(folder.control), pid=os.getpid()
     )
     line = msgspec.json.encode(handshake)
-    write_whole(folder.handshake, line)
+    write_atomically(folder.handshake, line)
     print(line.decode(), flush=True)
     # Nobody reads stdout from here on, and a write to a closed pipe would be an error.
     nowhere = os.open(os.devnull, os.O_WRONLY)

@@ -32,6 +32,7 @@ from typing import Final
 import msgspec
 import psutil
 
+from colla.atomic_file import write_atomically
 from colla.environments.protocol import PORTS_SUFFIX, EnvironmentFault, Exit, PrepareProgress, ReplicaSpec
 from colla.model.ids import ReplicaId, digest
 
@@ -86,13 +87,6 @@ def private_folder(path: Path) -> Path:
         )
     path.chmod(0o700)
     return path
-
-
-def write_whole(path: Path, data: bytes) -> None:
-    """Replace a file so that a reader, or a crash, sees the old content or the new one."""
-    fresh = path.with_name(path.name + ".new")
-    fresh.write_bytes(data)
-    fresh.replace(path)
 
 
 class RuntimeFolder:
@@ -176,7 +170,7 @@ class Place:
 
     def write(self, record: Record) -> None:
         """Remember the record."""
-        write_whole(self._record, msgspec.json.encode(record))
+        write_atomically(self._record, msgspec.json.encode(record))
 
     def read(self) -> Record | None:
         """The record, or None when it is missing or broken."""

@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import secrets
 import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError, full_disk
 
 PROBE_BYTES = 256 * 1024
@@ -41,14 +41,8 @@ def write_durably(temporary: Path, data: bytes) -> None:
 
 def replace_file(path: Path, data: bytes) -> None:
     """Make `data` the content of the file, which only its owner may read. Raises `CollaError` as `disk_errors`."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     with disk_errors(path):
-        write_durably(temporary, data)
-        try:
-            temporary.replace(path)
-        except BaseException:
-            temporary.unlink()
-            raise
+        write_atomically(path, data, write_durably)
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:

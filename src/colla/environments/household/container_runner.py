@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import msgspec
 
+from colla.atomic_file import write_atomically
 from colla.environments.bridge.changes import READY, place_of
 from colla.environments.bridge.escort import Escort, Kept
 from colla.environments.bridge.freezer import Freezer
@@ -48,7 +49,6 @@ from colla.environments.runtime import (
     listen_on,
     private_folder,
     until_ended,
-    write_whole,
 )
 from colla.model.service import VOLUMES, Condition, HealthCheck, Keeps, Port, Program
 
@@ -458,7 +458,7 @@ class Household:
             str(one.groups.freezer) for _, one in containers if one.groups and one.groups.freezer
         ]
         try:
-            write_whole(self._place.path / plan.REPORT, msgspec.json.encode(report))
+            write_atomically(self._place.path / plan.REPORT, msgspec.json.encode(report))
         except OSError as error:
             complain(f"cannot note how its containers are: {error}")
 
