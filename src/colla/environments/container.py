@@ -21,7 +21,6 @@ from typing import Final
 import msgspec
 import psutil
 
-import colla
 from colla.environments.bridge.escort import LAST_BATCH_S_MAX
 from colla.environments.container_engine import (
     Engine,
@@ -47,13 +46,12 @@ from colla.environments.household.plan import (
 )
 from colla.environments.household.processes import members, set_frozen
 from colla.environments.process import HERE, PROXY, ProcessDriver, ProcessReplica, check_words, runner_spec
+from colla.environments.program import make_builtin_info
 from colla.environments.protocol import (
-    PROTOCOL_VERSION,
     SOCKET_VARIABLE,
     TOKEN_VARIABLE,
     USES_VARIABLE,
     EnvironmentFault,
-    EnvironmentInfo,
     ExecOutput,
     ExecRequest,
     Exit,
@@ -262,12 +260,9 @@ class ContainerDriver:
         self._engine = find_engine(folder)
         self._abilities = self._engine.abilities()
         self._loading = asyncio.Lock()
-        self.info = EnvironmentInfo(
-            protocol_versions=(PROTOCOL_VERSION,),
+        self.info = make_builtin_info(
             kind="container",
-            version=colla.__version__,
             instance=instance,
-            artifact_kinds=("folder",),
             config_schema={
                 "type": "object",
                 "properties": {

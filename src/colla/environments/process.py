@@ -29,22 +29,20 @@ from typing import IO, Any, Final
 import msgspec
 import psutil
 
-import colla
 from colla.environments import memory_watch, sandbox
 from colla.environments.bridge.changes import APP, HOME
 from colla.environments.bridge.escort import LAST_BATCH_S_MAX
 from colla.environments.control_groups import MEMORY_BYTES_MIN, ControlGroups, Group
 from colla.environments.kept_folders import KeptFolders, limits_of
 from colla.environments.packages import Bundle, PythonPackages
+from colla.environments.program import make_builtin_info
 from colla.environments.protocol import (
     DATA_VARIABLE,
-    PROTOCOL_VERSION,
     SOCKET_VARIABLE,
     TOKEN_VARIABLE,
     URL_VARIABLE,
     USES_VARIABLE,
     EnvironmentFault,
-    EnvironmentInfo,
     ExecOutput,
     ExecRequest,
     Exit,
@@ -610,12 +608,9 @@ class ProcessDriver:
         self._open_files = open_files
         self._packages = PythonPackages(folder, self._bubblewrap)
         limits = _limits_that_hold(found, self._groups)
-        self.info = EnvironmentInfo(
-            protocol_versions=(PROTOCOL_VERSION,),
+        self.info = make_builtin_info(
             kind="process",
-            version=colla.__version__,
             instance=instance,
-            artifact_kinds=("folder",),
             config_schema={
                 "type": "object",
                 "required": ["command"],

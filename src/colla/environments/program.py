@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 import msgspec
 from aiohttp import web
 
+import colla
 from colla.atomic_file import write_atomically
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
@@ -150,6 +151,15 @@ class Measured(Protocol):
 
     async def until_unkept(self) -> str:
         """Return once its program seems to keep something there: `ReplicaWroteUnkept.folder`."""
+
+
+make_builtin_info: Final = partial(
+    EnvironmentInfo,
+    protocol_versions=(PROTOCOL_VERSION,),
+    version=colla.__version__,
+    artifact_kinds=("folder",),
+)
+"""Creates an `EnvironmentInfo` with the fields that all of colla's own environments share."""
 
 
 class Driver(Protocol):

@@ -25,10 +25,8 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from blake3 import blake3
 
-import colla
+from colla.environments.program import make_builtin_info
 from colla.environments.protocol import (
-    PROTOCOL_VERSION,
-    EnvironmentInfo,
     Exit,
     LogLine,
     PrepareProgress,
@@ -440,12 +438,9 @@ class StaticDriver:
 
     def __init__(self, instance: str) -> None:
         raise_open_files()
-        self.info = EnvironmentInfo(
-            protocol_versions=(PROTOCOL_VERSION,),
+        self.info = make_builtin_info(
             kind="static",
-            version=colla.__version__,
             instance=instance,
-            artifact_kinds=("folder",),
             config_schema={
                 "type": "object",
                 "properties": {

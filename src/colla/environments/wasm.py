@@ -22,11 +22,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-import colla
 from colla.environments.process import ProcessDriver, ProcessReplica, check_words, runner_spec
+from colla.environments.program import make_builtin_info
 from colla.environments.protocol import (
-    PROTOCOL_VERSION,
-    EnvironmentInfo,
     LogLine,
     PrepareProgress,
     ReplicaSpec,
@@ -67,12 +65,9 @@ class WasmDriver:
         self._cache = ModuleCache(private_folder(folder.path / "compiled"))
         inner = self._processes.info.limits_enforced
         enforced = dict.fromkeys((*OWN_ENFORCED, *(name for name in inner if name == "cpus")))
-        self.info = EnvironmentInfo(
-            protocol_versions=(PROTOCOL_VERSION,),
+        self.info = make_builtin_info(
             kind="wasm",
-            version=colla.__version__,
             instance=instance,
-            artifact_kinds=("folder",),
             config_schema={
                 "type": "object",
                 "properties": {
