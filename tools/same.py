@@ -1,11 +1,12 @@
-"""Proves that a change of the code changes nothing that nodes do: `make trace-diff REV=…`.
+"""Check that a change to the code does not change what nodes do, by comparing simulation traces.
 
-Runs the same simulations in two versions, the working tree as it is now and a commit, and compares the hashes of all that their nodes
-did, step by step (`tools/recorder.py` says what counts). The first difference is shown with its step: when, on which computer, on
-which event, and what the agents asked for on both sides.
+The tool runs the same deterministic simulations in the working tree and in a commit, and compares the hashes
+of all steps (`tools/recorder.py` defines what counts). For the first run that differs, it shows the first
+step that differs: the time, the node, the event, and the effects in both versions.
 
-Both versions are copied to a temporary folder first, so that the working tree can be edited meanwhile. What was recorded of a commit is
-kept in the user's cache folder, by the commit's full id: the next comparison with it runs the working tree only.
+Both versions are copied to a temporary directory first, so the working tree can be edited in the meantime.
+The results of a commit are cached in the user's cache directory, so that the next comparison with that
+commit runs only the working tree.
 """
 
 from __future__ import annotations
@@ -21,173 +22,215 @@ import sys
 import tarfile
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from recorder import SCENARIO_FILES
+
 ROOT = Path(__file__).resolve().parents[1]
 RECORDER = Path(__file__).with_name("recorder.py")
-FILES = "tests/scenarios/files"
-PARTS = ("src", "lab", FILES)
-"""What the simulations of a version consist of, where it has them."""
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "colla-same"
+SOURCE_DIRECTORIES = ("src", "sim", "lab", SCENARIO_FILES)
+"""The directories that the simulations need. A version may lack some of them."""
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "colla-trace-diff"
 
 ELECTIONS = ("hashing", "contention")
-KINDS = ("chaos", "file", "paper")
-SEEDS = 200
-SEEDS_QUICK = 24
-PAPER = ("paper/usual/10", "plain/usual/10", "paper/return/10", "paper/heal/10", "product/usual/5")
-"""Profile, setting and size of the runs of the paper's validation, small enough to take seconds."""
-PAPER_QUICK = ("paper/usual/5",)
+KINDS = ("chaos", "volume", "file", "paper")
+SEED_COUNTS = {"chaos": 200, "volume": 60}
+QUICK_SEED_COUNTS = {"chaos": 24, "volume": 9}
+VOLUME_SEED_STRIDE = 11
+"""Ten consecutive volume seeds share one group, and every third group is `available` instead of `consistent`.
+
+This stride gives each run its own group, so that any three runs in a row cover both consistency modes.
+"""
+PAPER_CASES = ("paper/usual/10", "plain/usual/10", "paper/return/10", "paper/heal/10", "product/usual/5")
+"""Profile, setting and size of those runs of the paper's validation that take only seconds."""
+QUICK_PAPER_CASES = ("paper/usual/5",)
 SHOWN_CHARS = 400
+"""How much of a long event or effect is shown."""
 HEAD_CHARS = 180
-"""Of an event or effect that is longer, so much is shown, and so much of that from its beginning."""
+"""How much of that is taken from the beginning."""
 
 
-class Broken(Exception):
-    """The comparison cannot be made; the text says why."""
+class ComparisonError(Exception):
+    """The two versions could not be compared. The message says why."""
 
 
-# -- the two versions -----------------------------------------------------------------------------------------
+# -- The two versions -----------------------------------------------------------------------------------------
 
 
-class Version:
-    """One of the two. Its simulations run in processes of their own, one for each thread that asks."""
+class CodeVersion:
+    """A copy of the working tree in `directory`. Each calling thread gets its own recorder process."""
 
-    def __init__(self, label: str, folder: Path) -> None:
+    def __init__(self, label: str, directory: Path, *, ignore_text: bool = False) -> None:
         self.label = label
-        self._folder = folder
-        self._own = threading.local()
+        self._directory = directory
+        self._recorder_options = ["--ignore-text"] if ignore_text else []
+        self._thread_state = threading.local()
         self._processes: list[subprocess.Popen[str]] = []
 
     @cached_property
     def root(self) -> Path:
-        """Where its copy is."""
-        self._fill(self._folder)
-        return self._folder
+        """The directory of the copy, which is made on first use."""
+        self._copy_sources(self._directory)
+        return self._directory
 
-    def _fill(self, folder: Path) -> None:
-        for part in PARTS:
-            if (ROOT / part).exists():
-                shutil.copytree(ROOT / part, folder / part, ignore=shutil.ignore_patterns("__pycache__"))
+    def _copy_sources(self, directory: Path) -> None:
+        for name in SOURCE_DIRECTORIES:
+            if (ROOT / name).exists():
+                shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
 
-    def files(self) -> list[str]:
-        """The names of its scenario files."""
-        return sorted(path.stem for path in (self.root / FILES).glob("*.toml"))
+    def list_scenario_files(self) -> list[str]:
+        """Return the names of the scenario files, without their extension."""
+        return sorted(path.stem for path in (self.root / SCENARIO_FILES).glob("*.toml"))
 
-    def result(self, run: str) -> str:
-        """Hash, number of steps and verdict of a run, as the recorder tells them."""
+    def get_result(self, run: str) -> str:
+        """Return the hash, the number of steps and the verdict of a run, separated by tabs."""
         return self.record(run)
 
-    def record(self, run: str, steps: Path | None = None) -> str:
-        """Run it, and write all its steps to a file if one is named. Raises `Broken`."""
-        process: subprocess.Popen[str] | None = getattr(self._own, "process", None)
+    def record(self, run: str, steps_file: Path | None = None) -> str:
+        """Run a simulation and return what `get_result` returns. Write every step to `steps_file`, if given.
+
+        Raises:
+            ComparisonError: The recorder process exited.
+        """
+        process: subprocess.Popen[str] | None = getattr(self._thread_state, "process", None)
         if process is None:
-            process = self._own.process = self._begin()
+            process = self._thread_state.process = self._start_recorder()
         assert process.stdin is not None and process.stdout is not None
         try:
-            process.stdin.write(f"{run}\t{steps or ''}\n")
+            process.stdin.write(f"{run}\t{steps_file or ''}\n")
             process.stdin.flush()
-            answer = process.stdout.readline()
+            result = process.stdout.readline()
         except BrokenPipeError:
-            answer = ""
-        if not answer:
-            raise Broken(f"the recorder of {self.label} ended at {run}; see above why")
-        return answer.rstrip("\n")
+            result = ""
+        if not result:
+            raise ComparisonError(f"The recorder of {self.label} exited during {run}. See its error above.")
+        return result.rstrip("\n")
 
-    def _begin(self) -> subprocess.Popen[str]:
-        paths = os.pathsep.join((str(self.root / "src"), str(self.root)))
+    def _start_recorder(self) -> subprocess.Popen[str]:
+        python_path = os.pathsep.join((str(self.root / "src"), str(self.root)))
         process = subprocess.Popen(
-            [sys.executable, str(RECORDER), str(self.root)],
+            [sys.executable, str(RECORDER), str(self.root), *self._recorder_options],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
             encoding="utf-8",
-            env={**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"},
+            env={**os.environ, "PYTHONPATH": python_path, "PYTHONHASHSEED": "0"},
         )
         self._processes.append(process)
         return process
 
-    def end(self) -> None:
-        """End its processes."""
+    def close(self) -> None:
+        """Stop the recorder processes."""
         for process in self._processes:
             process.kill()
             process.communicate()
 
 
-class Commit(Version):
-    """A version that git knows. What it did is looked up, if it was recorded before."""
+class CommittedVersion(CodeVersion):
+    """A copy of a Git commit, whose results are cached. Runs are named as in the working tree."""
 
-    def __init__(self, revision: str, folder: Path) -> None:
-        commit = git("rev-parse", "--verify", f"{revision}^{{commit}}").decode().strip()
-        super().__init__(commit[:10], folder)
+    def __init__(self, revision: str, directory: Path, *, ignore_text: bool = False) -> None:
+        commit = run_git("rev-parse", "--verify", f"{revision}^{{commit}}").decode().strip()
+        super().__init__(commit[:10], directory, ignore_text=ignore_text)
         self._commit = commit
-        # Another recorder or interpreter may hash otherwise.
-        key = hashlib.sha256(RECORDER.read_bytes() + sys.version.encode()).hexdigest()[:12]
-        self._kept = CACHE / f"{commit}-{key}.txt"
+        self._old_names = find_renamed_scenario_files(commit)
+        # Another recorder, interpreter or option may produce other hashes.
+        key = hashlib.sha256(RECORDER.read_bytes() + f"{sys.version} {ignore_text}".encode()).hexdigest()[:12]
+        self._cache_file = CACHE / f"{commit}-{key}.txt"
         self._lock = threading.Lock()
-        lines = self._kept.read_text("utf-8").splitlines() if self._kept.exists() else []
+        lines = self._cache_file.read_text("utf-8").splitlines() if self._cache_file.exists() else []
         self._results = dict(line.split("\t", 1) for line in lines)
 
-    def _fill(self, folder: Path) -> None:
-        present = [part for part in PARTS if git("ls-tree", "--name-only", self._commit, part)]
-        archive = git("archive", "--format=tar", self._commit, *present)
+    def _copy_sources(self, directory: Path) -> None:
+        present = [name for name in SOURCE_DIRECTORIES if run_git("ls-tree", self._commit, name)]
+        archive = run_git("archive", "--format=tar", self._commit, *present)
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-            tar.extractall(folder, filter="data")
+            tar.extractall(directory, filter="data")
 
-    def result(self, run: str) -> str:
-        if run not in self._results:
-            result = self._results[run] = self.record(run)
+    def list_scenario_files(self) -> list[str]:
+        new_names = {old: new for new, old in self._old_names.items()}
+        return sorted(new_names.get(name, name) for name in super().list_scenario_files())
+
+    def _to_old_name(self, run: str) -> str:
+        kind, name, *rest = run.split("/")
+        return "/".join((kind, self._old_names.get(name, name), *rest)) if kind == "file" else run
+
+    def record(self, run: str, steps_file: Path | None = None) -> str:
+        return super().record(self._to_old_name(run), steps_file)
+
+    def get_result(self, run: str) -> str:
+        key = self._to_old_name(run)
+        if key not in self._results:
+            result = self._results[key] = self.record(run)
             with self._lock:
                 CACHE.mkdir(parents=True, exist_ok=True)
-                with self._kept.open("a", encoding="utf-8") as file:
-                    file.write(f"{run}\t{result}\n")
-        return self._results[run]
+                with self._cache_file.open("a", encoding="utf-8") as file:
+                    file.write(f"{key}\t{result}\n")
+        return self._results[key]
 
 
-def git(*arguments: str) -> bytes:
-    """What git answers. Raises `Broken`."""
-    done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, check=False)
-    if done.returncode:
-        raise Broken(done.stderr.decode(errors="replace").strip())
-    return done.stdout
+def find_renamed_scenario_files(commit: str) -> dict[str, str]:
+    """Return new name -> old name for the scenario files that Git sees as renamed since `commit`."""
+    changes = run_git(
+        "diff", "--name-status", "--find-renames=20%", "--diff-filter=R", commit, "--", SCENARIO_FILES
+    )
+    renames = (line.split("\t") for line in changes.decode().splitlines())
+    return {Path(new).stem: Path(old).stem for _, old, new in renames}
 
 
-# -- comparing ------------------------------------------------------------------------------------------------
+def run_git(*arguments: str) -> bytes:
+    """Run Git in the repository and return its output.
+
+    Raises:
+        ComparisonError: Git failed.
+    """
+    process = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, check=False)
+    if process.returncode:
+        raise ComparisonError(process.stderr.decode(errors="replace").strip())
+    return process.stdout
 
 
-def selection(kinds: list[str], seeds: int, files: list[str], quick: bool) -> list[str]:
-    """The names of the runs, as the recorder takes them."""
+# -- Comparing ------------------------------------------------------------------------------------------------
+
+
+def select_runs(kinds: list[str], seed_counts: Mapping[str, int], files: list[str], quick: bool) -> list[str]:
+    """Return the names of the runs of these kinds, in the form that the recorder reads."""
     runs: list[str] = []
     if "chaos" in kinds:
-        runs += [f"chaos/{seed}" for seed in range(seeds)]
+        runs += [f"chaos/{seed}" for seed in range(seed_counts["chaos"])]
+    if "volume" in kinds:
+        runs += [f"volume/{index * VOLUME_SEED_STRIDE}" for index in range(seed_counts["volume"])]
     if "file" in kinds:
-        # The quick selection takes one election for each file, by turns.
+        # The quick selection alternates between the elections instead of running each file with both.
         runs += [
             f"file/{file}/{election}"
-            for number, file in enumerate(files)
-            for election in (ELECTIONS[number % 2 :][:1] if quick else ELECTIONS)
+            for index, file in enumerate(files)
+            for election in ([ELECTIONS[index % 2]] if quick else ELECTIONS)
         ]
     if "paper" in kinds:
-        for kind in PAPER_QUICK if quick else PAPER:
-            profile, rest = kind.split("/", 1)
+        for case in QUICK_PAPER_CASES if quick else PAPER_CASES:
+            profile, rest = case.split("/", 1)
             runs += [f"paper/{profile}/{election}/{rest}" for election in ELECTIONS]
     return runs
 
 
-def compare(runs: list[str], before: Version, after: Version, processes: int) -> tuple[str | None, int]:
-    """The first run that differs, if any, and the number of steps compared until then."""
+def compare_runs(
+    runs: list[str], before: CodeVersion, after: CodeVersion, processes: int
+) -> tuple[str | None, int]:
+    """Return the first run that differs (None if none does) and the number of steps in the runs before it."""
     steps = 0
     pool = ThreadPoolExecutor(processes)
     try:
-        results = pool.map(lambda run: (before.result(run), after.result(run)), runs)
-        for number, (run, (was, now)) in enumerate(zip(runs, results, strict=True), 1):
-            if was != now:
+        results = pool.map(lambda run: (before.get_result(run), after.get_result(run)), runs)
+        for number, (run, (old, new)) in enumerate(zip(runs, results, strict=True), 1):
+            if old != new:
                 return run, steps
-            steps += int(now.split("\t")[1])
+            steps += int(new.split("\t")[1])
             if sys.stderr.isatty():
                 print(f"\r{number}/{len(runs)} ", end="", file=sys.stderr, flush=True)
     finally:
@@ -197,100 +240,124 @@ def compare(runs: list[str], before: Version, after: Version, processes: int) ->
     return None, steps
 
 
-# -- showing a difference -------------------------------------------------------------------------------------
+# -- Reporting a difference -----------------------------------------------------------------------------------
 
 
-def explain(run: str, before: Version, after: Version, folder: Path) -> Iterator[str]:
-    """The first step that differs, line by line."""
-    sides = (before, after)
-    paths = [folder / f"{number}.jsonl" for number in range(2)]
-    ends = [side.record(run, path).split("\t") for side, path in zip(sides, paths, strict=True)]
-    yield f"differs: {run}"
-    with paths[0].open(encoding="utf-8") as old, paths[1].open(encoding="utf-8") as new:
+def describe_difference(run: str, before: CodeVersion, after: CodeVersion, directory: Path) -> Iterator[str]:
+    """Repeat a run in both versions, with trace files in `directory`, and yield the lines of a report."""
+    old_path, new_path = directory / "before.jsonl", directory / "after.jsonl"
+    _, old_count, old_verdict = before.record(run, old_path).split("\t")
+    _, new_count, new_verdict = after.record(run, new_path).split("\t")
+    yield f"The traces differ in {run}."
+    with old_path.open(encoding="utf-8") as old, new_path.open(encoding="utf-8") as new:
         for number, lines in enumerate(zip_longest(old, new), 1):
             steps = [json.loads(line) if line else None for line in lines]
-            if marks(steps[0]) != marks(steps[1]):
-                yield f"first at step {number} of {ends[0][1]} ({before.label}) and {ends[1][1]} ({after.label})"
-                yield from show(steps, [side.label for side in sides])
+            if extract_hashes(steps[0]) != extract_hashes(steps[1]):
+                counts = f"{old_count} ({before.label}) and {new_count} ({after.label})"
+                yield f"The first difference is at step {number} of {counts}."
+                yield from describe_steps(steps, [before.label, after.label])
                 return
-    yield f"all steps are alike, but {before.label} ended as {ends[0][2]!r} and {after.label} as {ends[1][2]!r}"
+    verdicts = f"{old_verdict!r} ({before.label}) and {new_verdict!r} ({after.label})"
+    yield f"All steps are equal, but the verdicts are {verdicts}."
 
 
-def marks(step: dict[str, Any] | None) -> Any:
-    """What counts of a step."""
-    return step and (step["heading"], [mark for mark, _ in step["effects"]])
+def extract_hashes(step: dict[str, Any] | None) -> Any:
+    """Return the parts of a step that are compared."""
+    return step and (step["heading"], [digest for digest, _ in step["effects"]])
 
 
-def show(steps: list[dict[str, Any] | None], labels: list[str]) -> Iterator[str]:
-    """Both sides of a step: once what is alike, and the first effect that is not."""
+def describe_steps(steps: list[dict[str, Any] | None], labels: list[str]) -> Iterator[str]:
+    """Yield both versions of a step. If they handle the same event, show only the first differing effect."""
     old, new = steps
     if old is None or new is None or old["heading"] != new["heading"]:
         for step, label in zip(steps, labels, strict=True):
-            yield f"{label}: {heading(step)}"
+            yield f"{label}: {format_heading(step)}"
             yield from (f"    {text[:SHOWN_CHARS]}" for _, text in (step["effects"] if step else ()))
         return
-    yield heading(new)
-    pairs = list(zip_longest(old["effects"], new["effects"]))
-    first = next(number for number, (was, now) in enumerate(pairs) if (was and was[0]) != (now and now[0]))
-    yield f"effects: {len(old['effects'])} and {len(new['effects'])}, the first {first} alike, then"
-    texts = [effect[1] if effect else "(none)" for effect in pairs[first]]
+    yield format_heading(new)
+    pairs = list(zip_longest(old["effects"], new["effects"], fillvalue=(None, "(none)")))
+    first = next(index for index, (left, right) in enumerate(pairs) if left[0] != right[0])
+    yield f"There are {len(old['effects'])} and {len(new['effects'])} effects. Number {first + 1} differs:"
+    texts = [text for _, text in pairs[first]]
     for text, label in zip(texts, labels, strict=True):
-        yield f"{label}: {shortened(text, parting(*texts))}"
+        yield f"{label}: {shorten_around(text, find_first_mismatch(*texts))}"
 
 
-def parting(one: str, other: str) -> int:
-    """Where two texts begin to differ."""
-    pairs = enumerate(zip(one, other, strict=False))
-    return next((place for place, (left, right) in pairs if left != right), min(len(one), len(other)))
+def find_first_mismatch(left: str, right: str) -> int:
+    """Return the index of the first character at which two strings differ."""
+    pairs = enumerate(zip(left, right, strict=False))
+    return next((index for index, (one, other) in pairs if one != other), min(len(left), len(right)))
 
 
-def shortened(text: str, place: int) -> str:
-    """The beginning, which says what it is, and what stands around the place."""
-    begin = max(HEAD_CHARS, place - SHOWN_CHARS // 4)
-    if len(text) <= SHOWN_CHARS or begin == HEAD_CHARS:
+def shorten_around(text: str, index: int) -> str:
+    """Shorten a long text to its beginning, which names the type, and the part around `index`."""
+    start = max(HEAD_CHARS, index - SHOWN_CHARS // 4)
+    if len(text) <= SHOWN_CHARS or start == HEAD_CHARS:
         return text[:SHOWN_CHARS]
-    return f"{text[:HEAD_CHARS]} … {text[begin : begin + SHOWN_CHARS - HEAD_CHARS]}"
+    return f"{text[:HEAD_CHARS]} … {text[start : start + SHOWN_CHARS - HEAD_CHARS]}"
 
 
-def heading(step: dict[str, Any] | None) -> str:
-    """When, where and what."""
+def format_heading(step: dict[str, Any] | None) -> str:
+    """Return the time, the node and the event of a step."""
     if step is None:
-        return "nothing more happens"
-    at = step["clock"] if step["at_s"] is None else f"{step['at_s']:.6f} s"
-    return f"at {at} on {step['node']}: {step['event'][:SHOWN_CHARS]}"
+        return "the run has ended"
+    time = step["clock"] if step["at_s"] is None else f"{step['at_s']:.6f} s"
+    return f"at {time} on {step['node']}: {step['event'][:SHOWN_CHARS]}"
+
+
+def parse_options() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(prog="make trace-diff", description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("revision", nargs="?", default="HEAD", help="the commit to compare with")
+    parser.add_argument("--quick", action="store_true", help="run a selection that takes about a minute")
+    parser.add_argument(
+        "--ignore-text", action="store_true", help="ignore human-readable text (strings that contain a space)"
+    )
+    parser.add_argument("--seeds", type=int, help="how many chaos seeds and how many volume seeds to run")
+    parser.add_argument("-j", "--processes", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--only", action="append", choices=KINDS, help="run only this kind; can be repeated")
+    parser.add_argument("--run", action="append", help="run one simulation by name, such as chaos/17")
+    return parser.parse_args()
+
+
+def select_common_runs(options: argparse.Namespace, before: CodeVersion, after: CodeVersion) -> list[str]:
+    """Return the runs that the options ask for, and warn about scenario files that only one version has."""
+    kinds = options.only or list(KINDS)
+    seed_counts = QUICK_SEED_COUNTS if options.quick else SEED_COUNTS
+    if options.seeds is not None:
+        seed_counts = dict.fromkeys(seed_counts, options.seeds)
+    old_files, new_files = set(before.list_scenario_files()), set(after.list_scenario_files())
+    if options.run:
+        return list(options.run)
+    if "file" in kinds and (unmatched := sorted(old_files ^ new_files)):
+        print(f"Skipping scenario files that only one version has: {', '.join(unmatched)}", file=sys.stderr)
+    return select_runs(kinds, seed_counts, sorted(old_files & new_files), options.quick)
 
 
 def main() -> int:
-    """0: the same. 1: a difference. 2: it could not be compared."""
-    parser = argparse.ArgumentParser(prog="make trace-diff", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("revision", nargs="?", default="HEAD", help="the commit to compare with")
-    parser.add_argument("--quick", action="store_true", help="a selection of about a minute")
-    parser.add_argument("--seeds", type=int, help=f"of chaos; usually {SEEDS}, or {SEEDS_QUICK} with --quick")
-    parser.add_argument("-j", "--processes", type=int, default=os.cpu_count() or 1)
-    parser.add_argument("--only", action="append", choices=KINDS, help="may be given several times")
-    parser.add_argument("--run", action="append", help="one run by its name, such as chaos/17")
-    options = parser.parse_args()
-    seeds = options.seeds if options.seeds is not None else SEEDS_QUICK if options.quick else SEEDS
-    with tempfile.TemporaryDirectory(prefix="colla-same-") as folder:
-        after = Version("here", Path(folder, "here"))
-        sides: list[Version] = [after]
+    """Return 0 if the traces are identical, 1 if they differ, and 2 if they could not be compared."""
+    options = parse_options()
+    with tempfile.TemporaryDirectory(prefix="colla-trace-diff-") as directory:
+        after = CodeVersion("working tree", Path(directory, "after"), ignore_text=options.ignore_text)
+        versions = [after]
         try:
-            before = Commit(options.revision, Path(folder, "commit"))
-            sides.append(before)
-            known = [name for name in after.files() if name in before.files()]
-            runs = options.run or selection(options.only or list(KINDS), seeds, known, options.quick)
-            different, steps = compare(runs, before, after, options.processes)
-            if different is None:
-                print(f"same: {len(runs)} runs, {steps:,} steps")
+            before = CommittedVersion(
+                options.revision, Path(directory, "before"), ignore_text=options.ignore_text
+            )
+            versions.append(before)
+            runs = select_common_runs(options, before, after)
+            differing_run, steps = compare_runs(runs, before, after, options.processes)
+            if differing_run is None:
+                print(f"The traces are identical: {len(runs)} runs, {steps:,} steps.")
                 return 0
-            print("\n".join(explain(different, before, after, Path(folder))))
+            print("\n".join(describe_difference(differing_run, before, after, Path(directory))))
             return 1
-        except Broken as broken:
-            print(f"same: {broken}", file=sys.stderr)
+        except ComparisonError as error:
+            print(f"The versions could not be compared: {error}", file=sys.stderr)
             return 2
         finally:
-            for side in sides:
-                side.end()
+            for version in versions:
+                version.close()
 
 
 if __name__ == "__main__":
