@@ -12,7 +12,7 @@ from data_scenes import Wiki
 from colla.core.contract.effects import PutAside
 from colla.core.contract.roles import Role
 from colla.core.members.requests import GiveRole
-from colla.core.services.keeping.requests import TakeOver
+from colla.core.services.keeping.requests import HandOverData, TakeOver
 from colla.model.keeping import Writes
 from colla.sim import scenario_acts as acts
 from colla.sim.scenario import read_scenario, run_scenario, write_scenario
@@ -296,6 +296,77 @@ def test_a_person_takes_over_and_what_the_old_side_confirmed_becomes_a_branch() 
 
 
 # -- one fault in the midst of another ------------------------------------------------------------------------
+
+
+PLANNED_MOVES: dict[str, acts.Act] = {
+    "drain": acts.Contribute(at_s=0, node="writer", gives=acts.Gives(draining=True)),
+    "pause": acts.Contribute(at_s=0, node="writer", gives=acts.Gives(paused=True)),
+    "shutdown": acts.Stop(at_s=0, node="writer"),
+    "less disk": acts.Contribute(at_s=0, node="writer", gives=acts.Gives(disk_bytes=1000)),
+}
+
+
+@mostly
+@pytest.mark.parametrize("move", PLANNED_MOVES)
+def test_a_new_primary_moves_right_after_its_predecessor_lost_its_disk(writes: Writes, move: str) -> None:
+    wiki = Wiki(writes)
+    wiki.writer.wipe()
+    wiki.answers_within(SUCCESSOR_S)
+    (remaining,) = (one for one in wiki.group.up() if one is not wiki.writer)
+    wiki.do(PLANNED_MOVES[move])
+    wiki.group.run(VOTED_OUT_S)
+    assert wiki.answering(2.0) == [remaining]
+    wiki.ends_whole()
+
+
+@pytest.mark.parametrize("move", PLANNED_MOVES)
+@pytest.mark.parametrize("dead", [1, 2])
+def test_the_primary_moves_before_anybody_notices_that_a_standby_died(move: str, dead: int) -> None:
+    wiki = Wiki("consistent")
+    nodes = wiki.clients.ranked()
+    nodes[dead].power_off()
+    wiki.do(PLANNED_MOVES[move])
+    wiki.group.run(VOTED_OUT_S)
+    assert wiki.answering(2.0) == [nodes[3 - dead]]
+    wiki.ends_whole()
+
+
+@pytest.mark.parametrize(("nodes", "dead"), [(2, 1), (3, 1), (3, 2)])
+def test_a_draining_primary_without_a_successor_survives_the_death_of_a_standby(
+    nodes: int, dead: int
+) -> None:
+    wiki = Wiki("consistent", nodes)
+    primary, *standbys = wiki.clients.ranked()
+    for standby in standbys:
+        wiki.do(acts.Contribute(at_s=0, node=standby.name, gives=acts.Gives(environments=())))
+    wiki.do(PLANNED_MOVES["drain"])
+    wiki.group.run(2.0)
+    standbys[dead - 1].power_off()
+    wiki.group.run(VOTED_OUT_S)
+    assert wiki.answering(2.0) == [primary]
+    wiki.ends_whole()
+
+
+def test_the_target_of_a_drain_dies_and_the_third_node_takes_over() -> None:
+    wiki = Wiki("consistent")
+    primary = wiki.writer
+    wiki.do(PLANNED_MOVES["drain"], acts.Ambush(at_s=0, moment="hold", blow="power-off"))
+    wiki.group.run(VOTED_OUT_S)
+    assert primary.up and len(wiki.group.up()) == 2
+    assert wiki.answering(2.0) == [one for one in wiki.group.up() if one is not primary]
+    wiki.ends_whole()
+
+
+def test_a_drained_node_that_shuts_down_after_stepping_down_still_votes_for_its_successor() -> None:
+    wiki = Wiki("consistent", nodes=2)
+    primary, standby = wiki.clients.ranked()
+    wiki.do(PLANNED_MOVES["drain"])
+    assert wiki.group.world.run_until(lambda: not wiki.clients.holders(), 5.0, 0.001) is not None
+    wiki.group.answer(primary, HandOverData())
+    primary.power_off()
+    wiki.group.run(VOTED_OUT_S)
+    assert wiki.answering(2.0) == [standby]
+    wiki.ends_whole()
 
 
 def test_three_seats_become_two_and_one_and_three_again() -> None:

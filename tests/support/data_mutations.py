@@ -116,9 +116,13 @@ def the_writer_dies_with_what_only_it_has(seed: int) -> None:
 
 def the_first_of_two_hands_over_to_a_seat_that_lags(seed: int) -> None:
     lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.5)
-    drain = acts.Contribute(at_s=3.5, node="writer", gives=acts.Gives(draining=True))
+    # A standby that could run the service would fetch the missing data before the primary dies.
+    unable = acts.Contribute(at_s=3.0, node="second", gives=acts.Gives(environments=()), lasts_s=1.5)
+    less_disk = acts.Contribute(at_s=3.5, node="writer", gives=acts.Gives(disk_bytes=1000))
     wiki = Wiki("consistent", nodes=2)
-    then_peace(wiki, 12.0, lag, acts.Write(at_s=0.1), drain, acts.PowerOff(at_s=4.4, node="writer"))
+    then_peace(
+        wiki, 12.0, lag, acts.Write(at_s=0.1), unable, less_disk, acts.PowerOff(at_s=4.4, node="writer")
+    )
 
 
 def both_sides_of_a_cut_write(seed: int) -> None:

@@ -156,6 +156,7 @@ class Gives(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     environments: tuple[str, ...] | None = None
     replicas_max: ReplicaCount | None = None
     cpus: Annotated[float, Meta(ge=0.0, le=65_536.0)] | None = None
+    disk_bytes: Annotated[int, Meta(ge=0)] | None = None
     own_only: bool | None = None
     draining: bool | None = None
     paused: bool | None = None

@@ -110,6 +110,8 @@ class Keeper:
         """Until then a program that has lost the pen may log its last writes, for a branch."""
         self._owed: tuple[NodeId, PenAsk] | None = None
         self._heir_s = NEVER
+        self._successor: NodeId | None = None
+        """The node that was waiting to take over when this node last stepped down."""
         self._idle_s = self._tidy_s = inf
         """Since when the holder is to give way and has no program; and since when nothing is left to do."""
         self.rests = ("", NEVER)
@@ -206,6 +208,7 @@ class Keeper:
         self._set_door(replace(self.door, closed=why, lost=lost))
         if self.writing is not None:
             self.writing.lay(now)
+            self._successor = self.writing.heir
             self.writing, self.held_until_s = None, NEVER
             self._idle_s = self._tidy_s = inf
             if not self._writes(now):
@@ -229,14 +232,19 @@ class Keeper:
             writing.heir = None
         if program is not ProgramPhase.NONE or not (writing.heir or self._setting.own.leaving):
             self._idle_s = self._tidy_s = inf
-            if writing.heir is not None and writing.is_warm(writing.heir, now):
+            if writing.heir is not None and writing.is_warm(writing.heir, now) and writing.is_accepted:
                 self._programs.end_program(
                     self.service, f"it moves to {self._setting.name(writing.heir)}", now
                 )
             return
         self._idle_s = min(self._idle_s, now.boot_s)
         handed = writing.settled or (writing.is_agreed and not self._setting.own.leaving)
-        if (handed and writing.confirmed == writing.number) or now.boot_s - self._idle_s >= config.lease_s:
+        # Nobody can be elected under a configuration that no quorum accepts, and only this primary can
+        # roll it back. So it does not step down on a timeout then, unless the node is shutting down anyway.
+        overdue = now.boot_s - self._idle_s >= config.lease_s and (
+            writing.is_accepted or self._setting.own.leaving
+        )
+        if (handed and writing.confirmed == writing.number) or overdue:
             self._tidy_s = min(self._tidy_s, now.boot_s)
         if now.boot_s + GRAIN_S >= self._tidy_s + config.linger_s:
             self._lay("it has moved to another computer", now, lost=True)
@@ -249,9 +257,12 @@ class Keeper:
         charter, me = self.seat.cell.charter, self._setting.me
         if self.writing is not None:
             return True
-        if charter is None or charter.ballot.node == me or me not in charter.voting or self.seat.is_laid:
+        if charter is None or me not in charter.voting or self.wanted() is None:
             return False
-        return self.wanted() is not None and self._setting.presence.is_present(charter.ballot.node)
+        if charter.ballot.node == me:
+            # This node has stepped down as a voter, so its successor may need its vote to be elected.
+            return self._successor is not None and self._setting.presence.is_present(self._successor)
+        return not self.seat.is_laid and self._setting.presence.is_present(charter.ballot.node)
 
     # What is due.
 

@@ -28,6 +28,7 @@ from colla.core.services.keeping.messages import (
     PenBeat,
     PenEcho,
     PenLaid,
+    Seating,
 )
 from colla.core.services.keeping.seat import Seat
 from colla.model.ids import NodeId
@@ -65,6 +66,8 @@ class Writing:
         self.began_s = self.leased_s = self._beaten_s = self._changed_s = now.boot_s
         self._changed_at = self.number
         """What was written when the charter was given out."""
+        self._proposed_s = inf
+        """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
         self._peers: dict[NodeId, Peer] = {}
         self._fed: tuple[NodeId, ...] = ()
         self._along: list[NodeId] = []
@@ -106,6 +109,7 @@ class Writing:
             return
         said = (echo.revision, echo.follows, echo.trouble, echo.leaving)
         self.stirred |= said != (peer.revision, peer.follows, peer.trouble, peer.leaving)
+        self.stirred |= self._proposed_s < inf
         peer.revision, peer.follows, peer.trouble, peer.leaving = said
         peer.heard_s, peer.echoed_s = now.boot_s, sent_s
 
@@ -152,7 +156,7 @@ class Writing:
         if self.charter.before is not None:
             self._end_change(now)
         elif self.stirred or now.boot_s + GRAIN_S >= self._beat_s:
-            self._plan(service, unwilling, leaving, now)
+            self._plan(service, unwilling, leaving, busy, now)
         if now.boot_s + GRAIN_S >= self._beat_s:
             self._beat(now)
             self._beat_s = now.boot_s + (config.beat_s if busy or not self.settled else config.idle_beat_s)
@@ -220,10 +224,14 @@ class Writing:
         return nodes + [self._setting.me] * (self._seat.revision(self.ballot) >= revision)
 
     @property
+    def is_accepted(self) -> bool:
+        """Whether a quorum has stored the current configuration (during a change, of both voter sets)."""
+        return rules.are_enough(self.charter, self._accepted(self.charter.revision))
+
+    @property
     def is_agreed(self) -> bool:
         """Whether no change is under way, and enough know that."""
-        charter = self.charter
-        return charter.before is None and rules.are_enough(charter, self._accepted(charter.revision))
+        return self.charter.before is None and self.is_accepted
 
     @property
     def has_become_consistent(self) -> bool:
@@ -253,7 +261,7 @@ class Writing:
     def _end_change(self, now: Instant) -> None:
         charter = self.charter
         new, old = charter.seatings
-        accepted = rules.are_enough(charter, self._accepted(charter.revision))
+        accepted = self.is_accepted
         have = [node for node, number in self._kept().items() if number >= self._changed_at]
         if accepted and rules.may_stand_alone(new, old, have):
             self._give_out(replace(charter, before=None), now)
@@ -274,7 +282,9 @@ class Writing:
             copies = tuple(node for node in charter.keeping if node not in old.voters)[:COPIES_MAX]
             self._give_out(replace(charter, seating=old, before=None, copies=copies), now)
 
-    def _plan(self, service: Service, unwilling: Callable[[], str], leaving: bool, now: Instant) -> None:
+    def _plan(
+        self, service: Service, unwilling: Callable[[], str], leaving: bool, busy: bool, now: Instant
+    ) -> None:
         charter, config = self.charter, self._config
         if not self.is_agreed:
             return
@@ -288,30 +298,60 @@ class Writing:
         # Both sides of a cut may write while writes are available: only one of them may make them consistent.
         most = 2 * sum(one.warm for one in here) > min(service.seats, len(charter.keeping))
         writes = service.writes if most or charter.consistent else charter.seating.writes
-        plan = seating.plan(charter, here, service.seats, writes, 0 if quick else awaited)
+        # A primary that is drained or paused votes until its successor has taken over. Otherwise the
+        # service would depend on a tie-breaker that is not the primary, and would stop if that node died.
+        contribution = self._setting.own.contribution
+        moving = (contribution.draining or contribution.paused) and (busy or self.heir is not None)
+        plan = seating.plan(
+            charter,
+            here,
+            service.seats,
+            writes,
+            0 if quick else awaited,
+            primary_keeps_vote=moving and not leaving,
+        )
         copies = tuple(node for node in plan.copies if rules.counts(self._setting, service.id, node))
-        self._invited = plan.invited
+        # A proposed witness must keep getting lease renewals until the configuration lists it.
+        self._invited = plan.invited or plan.seating.witness
         if self.heir is not None and self.heir not in (*copies, *plan.seating.voters):
             copies = (self.heir, *copies)[:COPIES_MAX]
         if plan.invited is not None:
             self.meet(plan.invited, now)
         self.settled = plan.complete
         if plan.seating != charter.seating:
-            # Without a lease no change can end, and one that is begun makes the next holder need more seats.
-            if self._lease_from_s() + config.lease_s > now.boot_s:
-                copies = tuple(
-                    node
-                    for node in dict.fromkeys((*copies, *charter.keeping))
-                    if node not in plan.seating.voters
-                )
-                self._give_out(
-                    replace(
-                        charter, seating=plan.seating, before=charter.seating, copies=copies[:COPIES_MAX]
-                    ),
-                    now,
-                )
-        elif sorted(copies) != sorted(charter.copies):
+            self._propose_change(plan.seating, copies, now)
+            return
+        self._proposed_s = inf
+        if sorted(copies) != sorted(charter.copies):
             self._give_out(replace(charter, copies=copies), now)
+
+    def _propose_change(self, proposed: Seating, non_voters: tuple[NodeId, ...], now: Instant) -> None:
+        """Begin a voter change once a quorum of the new voters has acknowledged a fresh lease renewal.
+
+        The failure detector takes seconds to notice a dead node, so being listed as online is not enough.
+        """
+        charter = self.charter
+        # Without a lease no change can end, and one that has begun makes the next election need more voters.
+        if self._lease_from_s() + self._config.lease_s <= now.boot_s:
+            self._proposed_s = inf
+            return
+        if self._proposed_s == inf:
+            self._proposed_s = now.boot_s
+            self.hurry(now)
+        responsive = [
+            node for node, peer in self._peers.items() if peer.echoed_s >= self._proposed_s - GRAIN_S
+        ]
+        viable = rules.viable_voter_set(proposed, [self._setting.me, *responsive])
+        if viable is None:
+            self.settled = False
+            return
+        self._proposed_s = inf
+        others = [
+            node for node in dict.fromkeys((*non_voters, *charter.keeping)) if node not in viable.voters
+        ]
+        self._give_out(
+            replace(charter, seating=viable, before=charter.seating, copies=tuple(others[:COPIES_MAX])), now
+        )
 
     def _prospects(
         self, service: Service, unwilling: Callable[[], str], leaving: bool, now: Instant

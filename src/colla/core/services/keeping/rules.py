@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from math import inf
 
+from msgspec.structs import replace
+
 from colla.core.contract.setting import Setting
 from colla.core.services.keeping.messages import Charter, Mark, Seating, Standing
 from colla.model.contribution import AgentKind
@@ -105,6 +107,19 @@ def stored_number(charter: Charter, kept: Mapping[NodeId, int]) -> int:
         if all(is_stored(seating, have) for seating in binding(charter)):
             return number
     return -1
+
+
+def viable_voter_set(proposed: Seating, responsive: Collection[NodeId]) -> Seating | None:
+    """Return `proposed` with a responsive tie-breaker, or None if `responsive` cannot commit writes in it.
+
+    Joint consensus needs a quorum of the new voter set as soon as a change begins. A change to a voter set
+    that depends on a dead node would therefore block both writes and elections.
+    """
+    if proposed.writes != "consistent":
+        return proposed
+    tie_breaker = next((node for node in proposed.voters if node in responsive), proposed.voters[0])
+    viable = replace(proposed, voters=tuple(dict.fromkeys((tie_breaker, *proposed.voters))))
+    return viable if is_stored(viable, responsive) else None
 
 
 def may_stand_alone(seating: Seating, other: Seating, have: Collection[NodeId]) -> bool:

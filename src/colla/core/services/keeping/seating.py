@@ -92,8 +92,22 @@ def may_vote(one: Prospect, willing: Sequence[Prospect]) -> bool:
     return one.steady or not any(other.steady for other in willing)
 
 
-def plan(charter: Charter, here: Sequence[Prospect], seats: int, writes: Writes, awaited: int) -> Plan:
-    """The next step from a charter in which nothing is changing. `awaited`: places that are kept for seats that are away."""
+def plan(
+    charter: Charter,
+    here: Sequence[Prospect],
+    seats: int,
+    writes: Writes,
+    awaited: int,
+    *,
+    primary_keeps_vote: bool = False,
+) -> Plan:
+    """Plan the next configuration, starting from one in which no voter change is in progress.
+
+    Args:
+        awaited: How many volume replicas are offline but are not to be replaced yet.
+        primary_keeps_vote: Whether a primary that votes now stays a voter even if it is unwilling. The
+            node that is to replace it then gets the data, but no vote yet.
+    """
     holder, now = charter.ballot.node, charter.seating
     willing = [one for one in here if one.willing]
     chosen = _choose(charter, willing, seats, awaited)
@@ -103,7 +117,8 @@ def plan(charter: Charter, here: Sequence[Prospect], seats: int, writes: Writes,
         for one in dict.fromkeys((*chosen, *willing))
         if one.node in now.voters or (one.warm and one in chosen)
     ]
-    voters = [one.node for one in ready if may_vote(one, ready)][:seats]
+    pinned = [holder] if primary_keeps_vote and holder in now.voters else []
+    voters = list(dict.fromkeys((*pinned, *(one.node for one in ready if may_vote(one, ready)))))[:seats]
     voters = voters or [one.node for one in here if one.node in now.voters] or [holder]
     order = (holder, *now.voters, *voters)
     voters.sort(key=order.index)
