@@ -76,7 +76,7 @@ chaos-volumes: $(INSTALLED) ## simulate random faults and check that no acknowle
 	@nice -n 19 $(BIN)/python -m lab data $(ARGS)
 
 chaos-byzantine: $(INSTALLED) ## simulate a malicious node that attacks another member's service (SEEDS=1000)
-	@COLLA_LIAR_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_changed_node.py $(ARGS)
+	@COLLA_BYZANTINE_SEEDS=$(or $(SEEDS),1000) nice -n 19 $(BIN)/python -m pytest -q tests/scenarios/test_changed_node.py $(ARGS)
 
 paper: $(INSTALLED) ## reproduce the paper's convergence experiment; takes hours (ARGS="--runs 50")
 	@nice -n 19 $(BIN)/python -m lab paper $(ARGS)

@@ -375,4 +375,4 @@ def _gives() -> Contribution:
 
 async def _sees(computer: Computer, count: int) -> bool:
     reports = await computer.ask(lambda client: client.computers())
-    return sum(report.phase == "present" for report in reports) == count
+    return sum(report.phase == "online" for report in reports) == count

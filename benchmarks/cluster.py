@@ -188,7 +188,7 @@ async def _blow(
         began_s = await fleet.kill(victims)
         full_s = acting_s = began_s
         if offered.master in victims:
-            acting_s = await fleet.told("took_over", offered.id, began_s)
+            acting_s = await fleet.told("master_elected", offered.id, began_s)
             results.add(f"{what}.acting", acting_s - began_s)
         if any(name in victims for name in offered.replicas.values()):
             full_s = await fleet.full_number(offered.name, REPLICAS, offered.replicas)
@@ -228,7 +228,7 @@ async def goodbye_master(fleet: Fleet, results: Results) -> None:
     async with Asker(fleet.gateway, offered.name) as asker:
         await asker.replicas(1)
         began_s = await fleet.stop(offered.master)
-        acting_s = await fleet.told("took_over", offered.id, began_s)
+        acting_s = await fleet.told("master_elected", offered.id, began_s)
         results.add("goodbye.master.acting", acting_s - began_s)
         await _said_goodbye(fleet, results, "master", asker, began_s)
     await fleet.eliminate(offered)

@@ -119,7 +119,7 @@ def main() -> None:
     options = parser.parse_args()
     if power.LACKING:
         parser.error(power.LACKING)
-    os.environ["COLLA_ROUTER"] = "off"
+    os.environ["COLLA_PORT_MAPPING"] = "off"
     for part in options.only:
         with tempfile.TemporaryDirectory() as folder:
             asyncio.run(measure(Path(folder), part, 5 if options.quick else options.deaths))

@@ -38,7 +38,7 @@ TARGET_MB = 80.0
 
 async def sees(computer: Computer, count: int) -> bool:
     reports = await computer.ask(lambda client: client.computers())
-    return sum(report.phase == "present" for report in reports) == count
+    return sum(report.phase == "online" for report in reports) == count
 
 
 def sent_bytes(pid: int) -> int:

@@ -55,7 +55,7 @@ PROBE_TIMEOUT_S = 10
 NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 
 # Nodes started by tests must not request port mappings from the developer's router.
-os.environ["COLLA_ROUTER"] = "off"
+os.environ["COLLA_PORT_MAPPING"] = "off"
 
 settings.register_profile("people", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,11 +15,12 @@ import msgspec
 from colla.environments import protocol
 from colla.environments.group_protocol import GROUP_CALLS, TOKEN_HEADER
 from colla.environments.protocol import CALLS, PROTOCOL_VERSION, Call, Handshake, Problem
+from colla.model.public_json import public_schemas
 
 STORED: Final = Path(protocol.__file__).with_name("openapi.json")
 QUERY_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
     "follow": {"enum": ["0", "1"]},
-    "data": {"enum": ["0", "1"]},
+    "purge": {"enum": ["0", "1"]},
     "after": {"type": "integer", "minimum": 0},
     "timeout_s": {"type": "number", "minimum": 0},
     "instance": {"type": "string"},
@@ -34,7 +36,7 @@ def document() -> dict[str, Any]:
     calls = [*CALLS.values(), *GROUP_CALLS.values()]
     for call in calls:
         types += [call.answer] if call.body is None else [call.answer, call.body]
-    schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
+    schemas, components = public_schemas(types, _REFERENCE)
     schema_of = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for call in calls:
@@ -47,7 +49,7 @@ def document() -> dict[str, Any]:
             "description": "An environment is a program that prints one line of JSON on stdout (Handshake) and serves"
             " these calls over the Unix socket that the line names. Streams are NDJSON: one value per line; an empty"
             " line says that the other side lives. A call with x-capability is served by environments that claim it."
-            " What begins with /v1/group is the other direction: the agent serves it on the socket of ReplicaSpec.group,"
+            " What begins with /v1/group is the other direction: the agent serves it on the socket of ReplicaSpec.workload_api,"
             " and X-Colla-Token says which replica asks.",
         },
         "paths": paths,
@@ -73,8 +75,8 @@ def _operation(call: Call, schema_of: dict[str, Any]) -> dict[str, Any]:
     if "{replica}" in call.path:
         pattern = {"type": "string", "pattern": "^[0-9a-f]{32}$"}
         parameters.append({"name": "replica", "in": "path", "required": True, "schema": pattern})
-    if "{name}" in call.path:
-        parameters.append({"name": "name", "in": "path", "required": True, "schema": {"type": "string"}})
+    for name in re.findall(r"{(name|key)}", call.path):
+        parameters.append({"name": name, "in": "path", "required": True, "schema": {"type": "string"}})
     if call.path.startswith("/v1/group/"):
         parameters.append(
             {"name": TOKEN_HEADER, "in": "header", "required": True, "schema": {"type": "string"}}

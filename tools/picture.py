@@ -171,7 +171,7 @@ async def main(base: Path) -> None:
 if __name__ == "__main__":
     if CHROMIUM is None:
         sys.exit("The pictures are taken in Chromium: install it (apt install chromium fonts-inter).")
-    os.environ["COLLA_ROUTER"] = "off"
+    os.environ["COLLA_PORT_MAPPING"] = "off"
     FOLDER.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
         asyncio.run(asyncio.wait_for(main(Path(temporary)), 600))

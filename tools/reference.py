@@ -32,8 +32,9 @@ from colla.client import deploying, types, wheels
 from colla.client.keeps import KeepsSettings
 from colla.core.contract import bounds as config
 from colla.environments import group_protocol, protocol
-from colla.model import service
+from colla.model import legacy_names, service
 from colla.model.contribution import Contribution
+from colla.model.public_json import public_name
 from colla.node.api import ROUTES
 from colla.node.settings import AttachedProgram, Peer, Settings
 from colla.sim.network import Line
@@ -105,7 +106,10 @@ def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
     for base in reversed(struct.__mro__):
         annotations |= {name: type_text(kind) for name, kind in vars(base).get("__annotations__", {}).items()}
     infos = {field.name: field for field in msgspec.structs.fields(struct)}
-    return [(name, annotations[name], default_text(infos[name])) for name in infos]
+    return [
+        (public_name(struct, info.encode_name), annotations[name], default_text(info))
+        for name, info in infos.items()
+    ]
 
 
 def described(struct: type[msgspec.Struct], said: dict[str, str]) -> str:
@@ -303,8 +307,8 @@ def specification_types() -> str:
         service.Program,
     ):
         rows = [
-            (code(name), code(kind), default, notes.get((struct.__name__, name), ""))
-            for name, kind, default in fields(struct)
+            (code(name), code(kind), default, notes.get((struct.__name__, attribute), ""))
+            for attribute, (name, kind, default) in zip(struct.__struct_fields__, fields(struct), strict=True)
         ]
         head = f"### {struct.__name__}\n\n{flowing(struct.__doc__)}\n\n"
         parts.append(head + table(("field", "type", "default", "note"), rows))
@@ -350,7 +354,7 @@ def notice_kinds() -> list[str]:
                 first = call.args[1] if name == "NoticeReport" and len(call.args) > 1 else call.args[0]
                 if name in ("notify", "_notify", "Notice", "NoticeReport"):
                     kinds |= dict.fromkeys(texts_of(first))
-    return sorted(kinds)
+    return sorted(legacy_names.EVENT_KINDS[kind] for kind in kinds)
 
 
 def texts_of(node: ast.expr) -> list[str]:

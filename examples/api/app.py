@@ -48,8 +48,8 @@ async def listed(request: Request) -> Response:
     more = True
     while more:
         params = {"prefix": "notes/", "start_after": names[-1] if names else ""}
-        page = (await ask(request, "GET", "names", params=params)).json()
-        names += [one["name"] for one in page["names"]]
+        page = (await ask(request, "GET", "keys", params=params)).json()
+        names += [one["key"] for one in page["keys"]]
         more = page.get("more", False)
     return JSONResponse({"notes": [f"/{name}" for name in names]})
 
@@ -61,22 +61,20 @@ async def pinned(request: Request) -> Response:
         raise HTTPException(400, f"A note has 1 to {NOTE_CHARS_MAX} characters.")
     note = {"text": text, "by": request.headers.get("X-Colla-Member", "somebody")}
     name = f"notes/{secrets.token_hex(8)}"
-    await ask(
-        request, "PUT", f"names/{name}", content=JSONResponse(note).body, headers={"If-None-Match": "*"}
-    )
+    await ask(request, "PUT", f"keys/{name}", content=JSONResponse(note).body, headers={"If-None-Match": "*"})
     return JSONResponse(note, 201, {"Location": f"/{name}"})
 
 
 async def shown(request: Request) -> Response:
     """One note."""
-    answer = await ask(request, "GET", f"names/notes/{quote(request.path_params['note'])}")
+    answer = await ask(request, "GET", f"keys/notes/{quote(request.path_params['note'])}")
     return Response(answer.content, media_type="application/json", headers={"ETag": answer.headers["ETag"]})
 
 
 async def taken_down(request: Request) -> Response:
     """Take a note down. Done twice it is as well: a gateway may ask a second replica when the first one is slow."""
     try:
-        await ask(request, "DELETE", f"names/notes/{quote(request.path_params['note'])}")
+        await ask(request, "DELETE", f"keys/notes/{quote(request.path_params['note'])}")
     except HTTPException as error:
         if error.status_code != 404:
             raise

@@ -53,25 +53,25 @@ class Door:
         found: list[Name] = []
         while True:
             query = urlencode({"start_after": found[-1].name if found else ""})
-            answer = json.loads(self._ask("GET", f"names?{query}")[1])
-            page = [Name(one["name"], one["object"], one["written_at"]) for one in answer["names"]]
+            answer = json.loads(self._ask("GET", f"keys?{query}")[1])
+            page = [Name(one["key"], one["object"], one["written_at"]) for one in answer["keys"]]
             found += page
             if not page or not answer.get("more"):
                 return found
 
     def read(self, name: str) -> tuple[str, bytes]:
         """The object that the name leads to now, and its content. Raises `KeyError` when that is nothing."""
-        response, content = self._ask("GET", f"names/{quote(name)}")
+        response, content = self._ask("GET", f"keys/{quote(name)}")
         return response.headers["ETag"].strip('"'), content
 
     def write(self, name: str, content: bytes, expected: str | None = None) -> str:
         """Let the name lead to this content; the object. Raises `ChangedMeanwhile`."""
-        _, answer = self._ask("PUT", f"names/{quote(name)}", content, _condition(expected))
+        _, answer = self._ask("PUT", f"keys/{quote(name)}", content, _condition(expected))
         return str(json.loads(answer)["object"])
 
     def remove(self, name: str, expected: str | None = None) -> None:
         """Let the name lead nowhere. Raises `ChangedMeanwhile`, `KeyError`."""
-        self._ask("DELETE", f"names/{quote(name)}", b"", _condition(expected))
+        self._ask("DELETE", f"keys/{quote(name)}", b"", _condition(expected))
 
     def _ask(
         self, method: str, path: str, body: bytes = b"", condition: dict[str, str] | None = None

@@ -28,7 +28,7 @@ const events = new Events();
 const replicas = new Map();
 
 const info = {
-  protocol_versions: [2],
+  protocol_versions: [3],
   kind: KIND,
   version: "1.0.0",
   instance: events.instance,
@@ -45,18 +45,18 @@ const info = {
 
 const routes = [
   ["GET", "/v1/info", () => info],
-  ["GET", "/v2/health", () => ({ healthy: true, replicas_running: [...replicas.values()].filter((one) => !one.record.exit).length })],
-  ["POST", "/v2/prepare", prepare],
-  ["POST", "/v2/replicas", start],
-  ["POST", "/v2/recover", recover],
-  ["GET", "/v2/replicas", () => ({ replicas: [...replicas.values()].map((one) => one.status) })],
-  ["GET", "/v2/replicas/{replica}", ({ replica }) => find(replica).status],
-  ["POST", "/v2/replicas/{replica}/stop", stop],
-  ["GET", "/v2/replicas/{replica}/wait", wait],
-  ["POST", "/v2/replicas/{replica}/signal", ({ replica, body }) => (find(replica).signal(body.signal), {})],
-  ["DELETE", "/v2/replicas/{replica}", remove],
-  ["GET", "/v2/replicas/{replica}/logs", logs],
-  ["GET", "/v2/events", follow],
+  ["GET", "/v3/health", () => ({ healthy: true, replicas_running: [...replicas.values()].filter((one) => !one.record.exit).length })],
+  ["POST", "/v3/prepare", prepare],
+  ["POST", "/v3/replicas", start],
+  ["POST", "/v3/recover", recover],
+  ["GET", "/v3/replicas", () => ({ replicas: [...replicas.values()].map((one) => one.status) })],
+  ["GET", "/v3/replicas/{replica}", ({ replica }) => find(replica).status],
+  ["POST", "/v3/replicas/{replica}/stop", stop],
+  ["GET", "/v3/replicas/{replica}/wait", wait],
+  ["POST", "/v3/replicas/{replica}/signal", ({ replica, body }) => (find(replica).signal(body.signal), {})],
+  ["DELETE", "/v3/replicas/{replica}", remove],
+  ["GET", "/v3/replicas/{replica}/logs", logs],
+  ["GET", "/v3/events", follow],
   ["POST", "/v1/shut-down", shutDown],
 ];
 
@@ -174,7 +174,7 @@ function forgetOldest() {
 
 function checkSpec(spec) {
   if (!ID.test(spec.replica)) throw new Refusal("replica_malformed", `${spec.replica} is no id of a replica.`);
-  const { health, limits } = spec.specification;
+  const { healthcheck: health, limits } = spec.specification;
   if (health.path && !/^\/[!-~]{0,2000}$/.test(health.path)) throw new Refusal("health_path_malformed", `${health.path} is no path to ask for.`);
   if ([health.interval_s, health.timeout_s, health.start_period_s].some((seconds) => !(seconds > 0))) throw new Refusal("health_check_malformed", "The numbers of a health check are above zero.");
   if (!(limits.memory_bytes > 0 && limits.processes > 0)) throw new Refusal("limits_malformed", "Limits are above zero.");
@@ -324,7 +324,7 @@ remember();
 fs.rmSync(control, { force: true });
 const server = http.createServer({ keepAliveTimeout: 0 }, answer);
 server.listen(control, () => {
-  const line = JSON.stringify({ colla_environment: 2, kind: KIND, socket: control, pid: process.pid });
+  const line = JSON.stringify({ colla_environment: 3, kind: KIND, socket: control, pid: process.pid });
   fs.writeFileSync(`${handshakeFile}.new`, line);
   fs.renameSync(`${handshakeFile}.new`, handshakeFile);
   console.log(line);

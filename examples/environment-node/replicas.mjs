@@ -71,7 +71,7 @@ export class Replica {
     this.#child.on("close", (code, signal) => this.#end(code, signal));
     this.remember();
     this.events.tell("started", spec.replica);
-    this.#awaitReady(spec.specification.health);
+    this.#awaitReady(spec.specification.healthcheck);
   }
 
   get status() {
@@ -81,7 +81,7 @@ export class Replica {
     if (exit) phase = "exited";
     return {
       replica: spec.replica, service: spec.specification.name, phase, handle, started_at, ready_at, exit,
-      endpoint: { type: "unix", path: this.endpoint }, unhealthy_because: this.#unhealthy, labels: spec.labels ?? {},
+      endpoint: { type: "unix", path: this.endpoint }, unhealthy_reason: this.#unhealthy, labels: spec.labels ?? {},
     };
   }
 
@@ -158,7 +158,7 @@ export class Replica {
       const problem = await this.#problem(check.path, check.timeout_s);
       if (this.record.exit) return;
       failures = problem ? failures + 1 : 0;
-      if (failures === check.failures_max) {
+      if (failures === check.retries) {
         this.#unhealthy = problem;
         this.events.tell("unhealthy", this.record.spec.replica, { message: problem });
       } else if (!problem && this.#unhealthy) {

@@ -46,7 +46,7 @@ async def test_an_environment_is_attached_while_the_node_runs(attic: Computer) -
 
     async def unfit() -> bool:
         why = await attic.ask(lambda client: client.why("hello"))
-        return [line.verdict for line in why.lines] == ["unfit"]
+        return [line.verdict for line in why.lines] == ["ineligible"]
 
     await eventually(unfit, "nobody can run it yet")
     command = (NODE, str(EXAMPLE / "environment.mjs"))

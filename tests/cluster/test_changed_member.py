@@ -114,14 +114,14 @@ async def test_only_whom_the_owner_names_gets_a_service(
     assert await eventually(lambda: page(owner, "shop"), "it answers") == "open"
     why = await owner.ask(lambda client: client.why("shop"))
     assert why.master == "home1" and why.term < 2**30
-    assert await told(owner, "keys_given") == []
+    assert await told(owner, "secret_keys_shared") == []
 
     await owner.ask(lambda client: client.delegate("shop", ["eve"]))
     with pytest.raises(CollaError) as refused:
         await liar.ask(lambda client: client.runs_on("shop", ["any"]))
     assert refused.value.code == "not_owner"
-    assert "computer:den" in await colla(owner, "runs-on", "shop", "computer:den")
-    given = await eventually(lambda: told(liar, "keys_given"), "the group is told")
+    assert "node:den" in await colla(owner, "runs-on", "shop", "node:den")
+    given = await eventually(lambda: told(liar, "secret_keys_shared"), "the group is told")
     assert given == ["shop: home1 gave den, chosen by home1, the keys of PASSWORD"]
 
     await owner.ask(lambda client: client.contribute(replace(everything(), agents=(AgentKind.USER,))))

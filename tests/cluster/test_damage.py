@@ -65,7 +65,7 @@ async def test_the_founding_file_is_mended_and_another_key_is_recognised(attic: 
     sound = founding.read_bytes()
     flip(founding, len(sound) // 2)
     await attic.up()
-    assert founding.read_bytes() == sound and told(attic, "founding_mended")
+    assert founding.read_bytes() == sound and told(attic, "founding_file_repaired")
     attic.unplug()
     (attic.folder / "node.key").write_text("17" * 32)
     with pytest.raises(AssertionError, match=r"node\.key is not the one of this computer"):
@@ -88,7 +88,7 @@ async def test_what_rots_is_told_with_what_to_do(attic: Computer, tmp_path: Path
     flip(served, 0)
     assert (await attic.ask(lambda client: client.check_objects())).damaged == 1
     await eventually(serves_what_was_deployed)
-    assert told(attic, "served_damaged") == 1
+    assert told(attic, "replica_files_corrupt") == 1
 
     await attic.ask(lambda client: client.put(site, "songs"))
     (piece,) = (one for one in attic.folder.glob("objects/chunks/*/*") if one.read_bytes() == b"we sing")
@@ -97,7 +97,7 @@ async def test_what_rots_is_told_with_what_to_do(attic: Computer, tmp_path: Path
     (lost,) = await eventually(lambda: found(attic, "lost", "problem"), "nobody has the piece")
     assert "web" in lost.text and "colla deploy" in lost.hint
     assert piece.name[:10] in (await found(attic, "damage", "problem"))[0].text
-    await eventually(lambda: told(attic, "piece_damaged") == told(attic, "object_lost") == 1)
+    await eventually(lambda: told(attic, "chunk_corrupt") == told(attic, "object_lost") == 1)
     with pytest.raises(CollaError) as caught:
         await attic.ask(lambda client: client.get("songs", tmp_path / "songs"))
     assert caught.value.code == "object_lost"

@@ -118,7 +118,10 @@ async def test_both_laptops_close_unannounced(tmp_path: Path, writes: Writes) ->
         laptops = [await mostly_off(await town.add()) for _ in range(2)]
         await asyncio.gather(*(one.up() for one in laptops))
         await town.data(
-            writer, lambda data: [one.role for one in data.seats if one.has_data] == ["voter", "copy", "copy"]
+            writer,
+            lambda data: (
+                [one.role for one in data.seats if one.has_data] == ["voter", "non_voter", "non_voter"]
+            ),
         )
         program = program_of(writer)
         async with meanwhile(town, writer, "lids"):

@@ -349,7 +349,7 @@ async def test_a_full_disk_is_refused_clearly(trio: list[Computer], tmp_path: Pa
     source = make_file(tmp_path / "large", 5, seed=5)
     with pytest.raises(CollaError) as caught:
         await trio[0].ask(lambda client: client.put(source, "too-large"))
-    assert caught.value.code == "no_room"
+    assert caught.value.code == "no_capacity"
     assert "disk" in caught.value.message
     assert await report_of(trio[0], "too-large") is None
 

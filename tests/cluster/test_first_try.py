@@ -61,7 +61,7 @@ def colla(computer: Computer, *words: object) -> Result:
 
 def deploy(computer: Computer, folder: Path, files: dict[str, str], *words: str) -> Result:
     """The program has all the time that a busy computer needs, unless its files say otherwise."""
-    for name, text in ({"colla.toml": "health.start_period_s = 300"} | files).items():
+    for name, text in ({"colla.toml": "healthcheck.start_period_s = 300"} | files).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
         (folder / name).chmod(0o755 if name == "run" else 0o644)
@@ -214,7 +214,7 @@ def test_php_hands_out_no_secrets(attic: Computer, tmp_path: Path) -> None:
 
 # -- ways to fail
 
-SOON = {"colla.toml": "health.start_period_s = 8"}
+SOON = {"colla.toml": "healthcheck.start_period_s = 8"}
 RUN = {"Procfile": "web: ./run"}
 BROKEN = {
     "module": ({"app.py": "import nothing_such"}, "module nothing_such is missing.*code 1.*requirements.txt"),
@@ -248,7 +248,7 @@ BROKEN = {
     "no-port": (SOON | {"Procfile": "web: sleep 99"}, "opened no port"),
     "no-http": (
         SOON | {"app.py": "import socket, time; s = socket.create_server(('', 7000)); time.sleep(99)"},
-        "7000.*raw = true",
+        '7000.*protocol = "tcp"',
     ),
     "health": (
         {"app.py": GOOD.replace("200", "404"), "colla.toml": "health = {path = '/up'}"},
@@ -298,7 +298,7 @@ def test_a_first_page_that_fails_and_what_would_be_lost_are_told(attic: Computer
 def test_a_bot_runs_as_proposed(attic: Computer, tmp_path: Path) -> None:
     files = {
         "Procfile": "web: sleep 999",
-        "colla.toml": "raw = true\ninherits_listener = true\nhealth.start_period_s = 300",
+        "colla.toml": 'protocol = "tcp"\nsocket_activation = true\nhealthcheck.start_period_s = 300',
     }
     result = deploy(attic, tmp_path / "bot", files)
     assert result.exit_code == 0 and "warning" not in result.stderr

@@ -44,7 +44,7 @@ async def test_who_follows_the_notices_holds_up_no_goodbye(tmp_path: Path) -> No
         listening = asyncio.create_task(wait_for_goodbye())
         assert await right.stop() == 0
         # The stream was ended, not cut by a node that had waited for its end in vain.
-        assert any(notice.kind == "node_present" for notice in await following)
+        assert any(notice.kind == "node_online" for notice in await following)
         await gone.wait()
         listening.cancel()
     finally:

@@ -116,33 +116,33 @@ async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Comput
     assert (await one.ask("GET", "self", X_Colla_Token="wrong"))[0] == 403
 
     # Only one of two that make the same name wins; the other one sees it and changes it on purpose.
-    status, first, _ = await one.ask("PUT", "names/notes/a.txt", "first", If_None_Match="*")
-    assert status == 200 and first["records"] >= 1
+    status, first, _ = await one.ask("PUT", "keys/notes/a.txt", "first", If_None_Match="*")
+    assert status == 200 and first["durable_nodes"] >= 1
 
     async def arrived() -> bool:
-        return (await two.ask("GET", "names/notes/a.txt"))[1] == "first"
+        return (await two.ask("GET", "keys/notes/a.txt"))[1] == "first"
 
     await eventually(arrived, "the name is known on the other computer")
-    status, refused, _ = await two.ask("PUT", "names/notes/a.txt", "mine", If_None_Match="*")
+    status, refused, _ = await two.ask("PUT", "keys/notes/a.txt", "mine", If_None_Match="*")
     assert (status, refused["code"]) == (412, "changed_meanwhile")
-    status, _, tag = await two.ask("GET", "names/notes/a.txt")
+    status, _, tag = await two.ask("GET", "keys/notes/a.txt")
     assert (status, tag) == (200, f'"{first["object"]}"')
-    assert (await two.ask("GET", "names/notes/a.txt", If_None_Match=tag))[0] == 304
-    status, second, _ = await two.ask("PUT", "names/notes/a.txt", "second", If_Match=tag)
+    assert (await two.ask("GET", "keys/notes/a.txt", If_None_Match=tag))[0] == 304
+    status, second, _ = await two.ask("PUT", "keys/notes/a.txt", "second", If_Match=tag)
     assert status == 200 and second["object"] != first["object"]
-    status, listed, _ = await two.ask("GET", "names?prefix=notes/")
-    assert [(each["name"], each["size_bytes"]) for each in listed["names"]] == [("notes/a.txt", 6)]
-    for wrong in ("names/../../other/a.txt", "names/%2e%2e/x", "names/a%5Cb", "names/.history/0"):
+    status, listed, _ = await two.ask("GET", "keys?prefix=notes/")
+    assert [(each["key"], each["size_bytes"]) for each in listed["keys"]] == [("notes/a.txt", 6)]
+    for wrong in ("keys/../../other/a.txt", "keys/%2e%2e/x", "keys/a%5Cb", "keys/.history/0"):
         assert (await two.ask("PUT", wrong, "x"))[0] in (400, 404)
-    assert (await two.ask("DELETE", "names/notes/a.txt", If_Match=tag))[0] == 412
-    assert (await two.ask("DELETE", "names/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200
-    assert (await two.ask("GET", "names/notes/a.txt"))[0] == 404
+    assert (await two.ask("DELETE", "keys/notes/a.txt", If_Match=tag))[0] == 412
+    assert (await two.ask("DELETE", "keys/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200
+    assert (await two.ask("GET", "keys/notes/a.txt"))[0] == 404
 
     status, place, _ = await one.ask("GET", "services/app")
     assert status == 200 and {each["node"] for each in place["replicas"]} == {each.name for each in group}
     assert (await one.ask("GET", "services/nothing"))[0] == 404
     status, published, _ = await one.ask("POST", "events", '{"topic": "app.saved", "data": {"n": 1}}')
-    assert status == 200 and published["copies"] >= 1
+    assert status == 200 and published["durable_nodes"] >= 1
 
     assert (await one.ask("POST", "report", '{"text": "the disk of the printer is full"}'))[0] == 200
     assert (await one.ask("POST", "log", '{"text": "a line for the log"}'))[0] == 200

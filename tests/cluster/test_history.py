@@ -219,7 +219,7 @@ async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene)
 async def test_a_person_takes_over_and_the_history_outlives_all_seats(scene: Scene) -> None:
     await scene.join("cellar", "ben")
     shed = await scene.join("shed", "eve")
-    await scene.deploy("--keep /data --writes consistent --copies 2 --runs-on computer:cellar")
+    await scene.deploy("--keep /data --writes consistent --copies 2 --runs-on node:cellar")
     await scene.write("my-diary")
     writer = (await scene.laptop.ask(lambda client: client.service("wiki"))).locations[0].node
     await scene.deploy("--env NEW=1")

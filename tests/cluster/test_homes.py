@@ -87,7 +87,7 @@ class Town:
             home.give_ipv6(prefix, number, 3 - number)
         outside = "100.64.0.7" if "shared" in words else self.network.addresses[f"home-{name}"]
         self.asked[name] = home.answers(outside, *words.split())
-        computer = Computer(self.base, name, [*prefix, "env", f"COLLA_ROUTER={switch}"])
+        computer = Computer(self.base, name, [*prefix, "env", f"COLLA_PORT_MAPPING={switch}"])
         computer.folder = computer.home / "circle"
         self.stack.callback(computer.unplug)
         return computer
@@ -225,7 +225,7 @@ async def test_two_symmetric_homes_meet_through_an_introducer_if_both_choose_it(
 
 @pytest.mark.partition
 async def test_a_node_as_tests_start_them_says_nothing_to_the_router_nor_does_iroh(town: Town) -> None:
-    a = await town.founder("PCP NAT-PMP UPnP", os.environ["COLLA_ROUTER"])
+    a = await town.founder("PCP NAT-PMP UPnP", os.environ["COLLA_PORT_MAPPING"])
     await doctor(a, "reachable", "told not to ask")
     await a.stop()
     assert town.asked["a"]() == 0

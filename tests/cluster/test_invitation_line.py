@@ -108,7 +108,7 @@ async def test_the_line_runs_the_bundle_while_its_ticket_is_open(tmp_path: Path)
 async def test_a_home_whose_router_opens_serves_for_one_that_is_hidden_and_off(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
         kind = network.add_home("kind")
-        attic = Computer(tmp_path, "attic", [*kind.add("attic"), "env", "COLLA_ROUTER=on"])
+        attic = Computer(tmp_path, "attic", [*kind.add("attic"), "env", "COLLA_PORT_MAPPING=on"])
         kind.answers(network.addresses["kind"], "PCP")
         cellar = Computer(tmp_path, "cellar", network.add_home("plain").add("cellar"))
         friend = network.add("friend")

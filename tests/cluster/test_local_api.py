@@ -41,9 +41,9 @@ pytestmark = [pytest.mark.cluster]
 
 LEFT_OUT = {
     "post_leave": "the node would end",
-    "post_shut_down": "the node would end",
+    "post_shutdown": "the node would end",
     "post_contribute": "the node would stop serving what the other requests ask for",
-    "get_notices": "the answer has no end",
+    "get_node_events": "the answer has no end",
     "get_messages_follow": "the answer has no end",
     "get_events_follow": "the answer has no end",
     "get_presence_follow": "the answer has no end",

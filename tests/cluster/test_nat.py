@@ -51,7 +51,7 @@ async def join(computer: Computer, inviter: Computer, contribution: Contribution
 async def paths(computer: Computer) -> dict[str, str]:
     """How this computer is linked with each other one that is not absent."""
     reports = await computer.ask(lambda client: client.computers())
-    return {one.name: one.path for one in reports if not one.me and one.phase in ("present", "suspected")}
+    return {one.name: one.path for one in reports if not one.me and one.phase in ("online", "suspected")}
 
 
 async def expect(computer: Computer, **expected: str) -> None:

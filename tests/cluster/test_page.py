@@ -24,7 +24,7 @@ AXE = Path(sys.prefix) / "axe.min.js"
 SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: false})).violations
     .filter(one => ['serious', 'critical'].includes(one.impact)).map(one => [one.id, one.nodes.map(node => node.html)])"""
 REFUSED = re.compile(
-    r"Failed to load resource: .* status of (4\d\d|503) .*/api/(services/\w+/(why|logs\?.*)|dropped/[\w-]+|answer-line|leave)"
+    r"Failed to load resource: .* status of (4\d\d|503) .*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|connect-back|leave)"
 )
 """Chromium itself notes each refusal: those that the tests provoke, and of a question that crossed the end of its service."""
 

@@ -116,7 +116,7 @@ async def test_a_phone_is_let_in_on_the_page_and_is_out_when_its_pass_is_revoked
         await desk.goto("http://localhost:8642/#/people")
         await desk.fill("#pass [name=holder]", "Ben's")
         await desk.select_option("#pass [name=service]", "board")
-        async with desk.expect_request("**/page/code") as drawn:
+        async with desk.expect_request("**/qr") as drawn:
             await desk.click("#pass button")
         link = (await drawn.value).post_data_json["text"]
         assert [one.services for one in await ben.ask(lambda client: client.passes())] == [("board",)]
@@ -145,7 +145,7 @@ async def test_a_phone_is_let_in_on_the_page_and_is_out_when_its_pass_is_revoked
         await phone.goto(link, wait_until="commit")
         await phone.get_by_text("That pass does not count").wait_for()
     audit = await ben.ask(lambda client: client.audit())
-    assert [line.kind for line in audit if "Ben's" in line.text] == ["pass_given", "pass_revoked"]
+    assert [line.kind for line in audit if "Ben's" in line.text] == ["token_created", "token_revoked"]
 
 
 @pytest.mark.extended

@@ -44,7 +44,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         door, token = Door("group"), {"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]}
-        door.request("PUT" if content else "GET", "/v1/group/names" + self.path, content, token)
+        door.request("PUT" if content else "GET", "/v1/group/keys" + self.path, content, token)
         answer = door.getresponse()
         body = b"%d " % answer.status + answer.read()
         self.send_response(200); self.send_header("Content-Length", str(len(body))); self.end_headers()
@@ -188,7 +188,7 @@ async def test_a_member_takes_one_share_and_goes_together_with_whom_it_invited(g
     for one in (otto, twin):
         await deploy(one, group.app, one.name, 1, limits=Limits(memory_bytes=200 << 20))
         taken += [await fate(one, one.name, "share"), await group.put(one, one.name, os.urandom(200_000))]
-    assert taken == ["runs", "kept", "refused", "no_room"]
+    assert taken == ["runs", "kept", "refused", "no_capacity"]
     assert await group.put(anna, "anna", os.urandom(400_000)) == "kept"
 
     assert "twin" in await colla(anna, "member", "remove", "otto", "--with-invited", "--yes")

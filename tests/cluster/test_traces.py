@@ -85,5 +85,12 @@ async def test_who_came_what_they_got_and_what_was_run(
         assert not any("colla secret set" in text for text in (await anna.status()).warnings)
 
     audit = await shell(attic, "colla audit")
-    told = ("let ben in", "invited by anna", "keys_given", "on cellar: echo", "made ben guest", "removed ben")
+    told = (
+        "let ben in",
+        "invited by anna",
+        "secret_keys_shared",
+        "on cellar: echo",
+        "made ben guest",
+        "removed ben",
+    )
     assert [words for words in told if words not in audit] == [] and "private" not in audit, audit

@@ -86,7 +86,7 @@ async def test_nobody_asks_in_anothers_name(group: list[Computer]) -> None:
     assert not [way for way, answer in answers.items() if "<member anna" in answer]
     assert [answer.count(BEN) for answer in answers.values()] == [1, 2, 2, 0]
     assert 'used_by = ["till--member-of-home2"]' in answers["program"]
-    assert "raw = true" in await told(port, "PING\r\n")
+    assert 'protocol = "tcp"' in await told(port, "PING\r\n")
 
     # A short name may be anybody's tomorrow: it means a service of one's own.
     with pytest.raises(CollaError, match="no service"):

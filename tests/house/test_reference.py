@@ -37,7 +37,7 @@ def test_a_change_of_the_program_is_seen(tool: ModuleType, monkeypatch: pytest.M
     with pytest.raises(tool.Incomplete, match="exist no more: no_such_kind"):
         tool.renewed(page)
     monkeypatch.delitem(tool.words.NOTICES, "no_such_kind")
-    monkeypatch.delitem(tool.words.NOTICES, "took_over")
+    monkeypatch.delitem(tool.words.NOTICES, "master_elected")
     with pytest.raises(tool.Incomplete, match="does not say what these mean: took_over"):
         tool.renewed(page)
 

@@ -153,7 +153,7 @@ def test_a_mangled_ticket_is_never_read_as_another(data: st.DataObject) -> None:
     try:
         ticket = read_ticket(mangled)
     except CollaError as error:
-        assert error.code in ("ticket_mangled", "ticket_truncated", "ticket_version")
+        assert error.code in ("invite_malformed", "invite_truncated", "invite_version")
     else:
         assert ticket == read_ticket(original)
         assert "".join(mangled.split()).lower() == original

@@ -22,7 +22,7 @@ from colla.model.service import Hidden, RunsOn
 from colla.sim.computer import Computer, Observer
 from colla.sim.group import OBJECT_BYTES, SimGroup, gather
 
-SEEDS = int(os.environ.get("COLLA_LIAR_SEEDS", "6"))
+SEEDS = int(os.environ.get("COLLA_BYZANTINE_SEEDS", "6"))
 TURN_S = 0.25
 REPAIRED_S = 30.0
 

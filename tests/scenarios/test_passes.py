@@ -72,7 +72,7 @@ def test_who_can_end_a_pass() -> None:
 
     assert valid() == "abcde"
     assert group.answer(eve, RevokePass(keys["a"].public)).code == "not_allowed"
-    assert group.answer(eve, GivePass(keys["a"], "two\nlines", (), 60)).code == "bad_pass"
+    assert group.answer(eve, GivePass(keys["a"], "two\nlines", (), 60)).code == "bad_token"
     forge(1, KIND_REVOKED, "a", b"")
     forge(2, KIND_GIVEN, "b", ada.core.passes.valid(keys["b"].public, EARLY).record.body)
     assert valid() == "abcde"

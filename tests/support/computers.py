@@ -25,7 +25,7 @@ from colla.model.contribution import Contribution, gives_all
 from colla.model.errors import CollaError
 from colla.node.group_folder import found_group, prepare_join
 
-MARK = "COLLA_TEST_COMPUTER"
+MARK = "COLLA_TEST_NODE"
 T = TypeVar("T")
 
 
@@ -159,7 +159,7 @@ async def make_group(
 async def sees(computer: Computer, count: int) -> bool:
     """Whether this computer sees exactly `count` computers present."""
     reports = await computer.ask(lambda client: client.computers())
-    return sum(report.phase in ("present", "suspected") for report in reports) == count
+    return sum(report.phase in ("online", "suspected") for report in reports) == count
 
 
 async def deploy(

@@ -121,7 +121,7 @@ class Session:
             "PATH": ":".join(programs),
             "LANG": "C.UTF-8",
             "TERM": "dumb",
-            "COLLA_ROUTER": "off",
+            "COLLA_PORT_MAPPING": "off",
             SESSION_MARK: self._mark,
         }
 

@@ -237,17 +237,17 @@ HOST_MALFORMED = Notice(
 )
 NOT_LET_IN = Notice(
     403,
-    "not_let_in",
+    "login_required",
     "This door is somebody's own",
     "Only programs of the member who runs this computer's node, and browsers that the member let in, pass here.",
     "If that is you: `colla dashboard --enter` prints an address that lets this browser in.",
 )
 MADE_ELSEWHERE = Notice(
     403,
-    "made_elsewhere",
+    "cross_site_request",
     "Another site asked for this",
     "A page of another site made this browser ask. It gets nothing of what is the group's own.",
-    "Open the service by its own address. Its owner can let pages of that site in: `origins` in colla.toml.",
+    "Open the service by its own address. Its owner can let pages of that site in: `allowed_origins` in colla.toml.",
 )
 UPLOAD_FAILED = Notice(
     408, "upload_failed", "Nothing was sent", "The rest of the request did not arrive.", "Send it again."
@@ -796,10 +796,10 @@ class Gateway:
         self._logged: dict[str, tuple[float, int]] = {}
 
     async def listen(self, door: Door) -> int:
-        """Open a door; returns its port. Raises `CollaError` (`port_in_use`, `door_too_open`, …) with what to do."""
+        """Open a door; returns its port. Raises `CollaError` (`port_in_use`, `listener_not_loopback`, …) with what to do."""
         if not door.public_only and not is_loopback(door.address):
             raise CollaError(
-                "door_too_open",
+                "listener_not_loopback",
                 f"At {door.address} others could reach services that are not public.",
                 "Contribute a gateway instead, which serves public services only, or listen on 127.0.0.1.",
             )

@@ -58,14 +58,14 @@ SERVICE_PORTS_MAX = 128
 
 PASS_NEEDED = Notice(
     401,
-    "pass_needed",
+    "token_required",
     "This needs a pass",
     "None was shown that counts here. It may have expired, or was taken back.",
     "A member gives one with `colla pass give`. Its password goes with any user name.",
 )
 NOT_AT_HOME = Notice(
     403,
-    "not_at_home",
+    "outside_lan",
     "Not from outside",
     "On its way through the Internet anybody could read a pass.",
     "Use the network of the house, or an address with https.",

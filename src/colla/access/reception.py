@@ -56,7 +56,7 @@ class TurnedAway(Exception):
 
 
 def _not_http() -> TurnedAway:
-    text = "That is no plain request of HTTP/1.1. A service that speaks something else says `raw = true` in its colla.toml."
+    text = 'That is no plain request of HTTP/1.1. A service that speaks something else says `protocol = "tcp"` in its colla.toml.'
     return TurnedAway(400, "not_http", text)
 
 

@@ -41,7 +41,7 @@ EXIT_CODES = {
     "unknown_group": NOT_THERE,
     "not_found": NOT_THERE,
     "service_unknown": NOT_THERE,
-    "folder_missing": NOT_THERE,
+    "directory_missing": NOT_THERE,
     "timeout": TOO_LATE,
     "bad_usage": WRONG_USE,
     "which_group": WRONG_USE,
@@ -322,7 +322,7 @@ class Lookout:
         self.served = False
 
     async def look(self) -> None:
-        """Raises `CollaError`: `does_not_start`, `no_room`."""
+        """Raises `CollaError`: `does_not_start`, `no_capacity`."""
         if time.monotonic() - self._looked_s < LOOK_S:
             return
         try:
@@ -382,7 +382,7 @@ def _gives_hope(line: WhyLineReport, failed_elsewhere: bool) -> bool:
     if failed_elsewhere:
         # Only who tries right now: an older version makes no room for one that was seen to fail.
         return line.verdict == "chosen" or line.reason.startswith(("preparing", "starting"))
-    return line.reason.startswith(FOR_NOW) if line.verdict == "refused" else line.verdict != "unfit"
+    return line.reason.startswith(FOR_NOW) if line.verdict == "refused" else line.verdict != "ineligible"
 
 
 async def wait_for_replicas(

@@ -367,5 +367,9 @@ def add(app: typer.Typer) -> None:
     command(
         app,
         COMPUTER_PANEL,
-        examples=("colla notices", "colla notices --service blog", "colla notices --json --kind took_over"),
+        examples=(
+            "colla notices",
+            "colla notices --service blog",
+            "colla notices --json --kind master_elected",
+        ),
     )(notices)

@@ -221,7 +221,7 @@ async def drain(
 async def _refuse_to_wait_in_vain(client: Client, replicas: int) -> None:
     """Nothing can move while no other computer that runs replicas is here."""
     for each in await client.computers():
-        gone = each.me or each.phase in ("absent", "left")
+        gone = each.me or each.phase in ("offline", "left")
         if not (gone or each.paused or each.draining) and AgentKind.EXECUTOR in each.agents:
             return
     raise CollaError(
@@ -335,9 +335,9 @@ async def connect(
         )
     async with here.client() as client:
         await client.connect(address)
-        present = sum(each.phase == "present" and not each.me for each in await client.computers())
+        present = sum(each.phase == "online" and not each.me for each in await client.computers())
     here.out.result(
-        {"address": address, "present": present},
+        {"address": address, "online": present},
         f"{address} was tried; {count_text(present, 'other computer')} of the group here.",
     )
 

@@ -29,8 +29,8 @@ WRITES = {
     "consistent": "consistent: an answer waits until enough computers have what it confirms",
     "available": "available: it goes on when cut off; a sudden death may cost the last moment",
 }
-CAPTURES = {"sqlite": "commit by commit", "cuts": "by short pauses of the program"}
-ROLES = {"voter": "data, votes", "copy": "data", "witness": "votes only", "former": "former"}
+CAPTURES = {"sqlite": "commit by commit", "freeze": "by short pauses of the program"}
+ROLES = {"voter": "data, votes", "non_voter": "data", "witness": "votes only", "former": "former"}
 OCCASIONS = {
     "hourly": "hourly",
     "update": "before an update",

@@ -47,7 +47,7 @@ async def put(
     has already is not stored or sent again.
     """
     if not path.exists():
-        raise CollaError("folder_missing", f"There is no file or folder {path}.", "Check its path.")
+        raise CollaError("directory_missing", f"There is no file or folder {path}.", "Check its path.")
     chosen = _name_for(path, name)
     to = tuple(sealed_for or ()) if seal or sealed_for else None
     transfer = secrets.token_hex(8)

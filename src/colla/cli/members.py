@@ -47,7 +47,7 @@ from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
 
 INSTALL_LINE = "# Install colla from a checkout of its source: its README says how."
-PRESENCE_WORDS = {"present": "here", "suspected": "silent", "absent": "away"}
+PRESENCE_WORDS = {"online": "here", "suspected": "silent", "offline": "away"}
 EXPIRY_S_MAX = 366 * 24 * 3600.0
 ASKED_MAX, ASKING_S, LATELY_S = 32, 1.0, 3600.0
 """`status` asks after so many programs, waits so long for that, and tells of failures of this age."""
@@ -229,7 +229,7 @@ def _computer_row(computer: ComputerReport, plain: bool) -> tuple[str, ...]:
 def presence_text(computer: ComputerReport, plain: bool) -> str:
     """In a word: present, suspected, absent or left; for one that is here also paused or draining."""
     word = PRESENCE_WORDS.get(computer.phase, computer.phase) if plain else computer.phase
-    if computer.phase != "present":
+    if computer.phase != "online":
         return word
     return "paused" if computer.paused else "draining" if computer.draining else word
 
@@ -280,7 +280,7 @@ async def _failed_lately(client: Client, report: StatusReport) -> list[str]:
 
 def _show_status(here: Here, report: StatusReport, plain: bool) -> None:
     node = report.node
-    present = sum(each.phase == "present" for each in report.computers)
+    present = sum(each.phase == "online" for each in report.computers)
     computers = count_text(sum(each.phase != "left" for each in report.computers), "computer")
     here.out.say(
         f"{node.group_name}: {present} of {computers} here; this one is {node.name} of {node.member_name}"

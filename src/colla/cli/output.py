@@ -21,6 +21,7 @@ import msgspec
 
 from colla.client.types import ApiError
 from colla.model.errors import CollaError
+from colla.model.public_json import encode_public
 from colla.model.text import clean, clean_json
 
 if TYPE_CHECKING:
@@ -32,10 +33,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STYLES = {
-    "present": "green",
+    "online": "green",
     "here": "green",
     "ok": "green",
-    "runs": "green",
+    "running": "green",
     "yes": "green",
     "active": "green",
     "suspected": "yellow",
@@ -45,7 +46,7 @@ STYLES = {
     "paused": "yellow",
     "problem": "red",
     "refused": "red",
-    "absent": "red",
+    "offline": "red",
     "away": "red",
     "left": "dim",
     "inactive": "dim",
@@ -110,7 +111,7 @@ class Output:
 
     def answer(self, value: Any) -> None:
         """The result for a program: JSON on stdout, one line."""
-        sys.stdout.write(clean_json(msgspec.json.encode(value).decode()) + "\n")
+        sys.stdout.write(clean_json(encode_public(value).decode()) + "\n")
         sys.stdout.flush()
 
     def result(self, value: Any, text: str) -> None:

@@ -87,7 +87,7 @@ SecretsOption = Annotated[
     Path | None,
     typer.Option("--secrets", help="A file with lines NAME=VALUE: secrets, set before it starts."),
 ]
-WHO_HELP = "A member, or computer:NAME; or mine; or any."
+WHO_HELP = "A member, or node:NAME; or mine; or any."
 RunsOnOption = Annotated[
     list[str] | None, typer.Option("--runs-on", help=f"Who may run it; repeat it. {WHO_HELP}")
 ]
@@ -261,7 +261,7 @@ async def _deploy(
             try:
                 report = await _wait(here, client, report, progress, wait_s, old, watch_s, plan.path)
             except CollaError as error:
-                if before is None or not old or error.code not in ("does_not_start", "no_room"):
+                if before is None or not old or error.code not in ("does_not_start", "no_capacity"):
                     raise
                 raise await _gone_back(client, before, error) from None
     if out.json:
@@ -723,9 +723,7 @@ def add(app: typer.Typer) -> None:
     declare(show, "colla show blog")
     declare(activate, "colla activate blog")
     declare(deactivate, "colla deactivate blog")
-    declare(
-        runs_on, "colla runs-on shop ben computer:attic", "colla runs-on shop mine", "colla runs-on blog any"
-    )
+    declare(runs_on, "colla runs-on shop ben node:attic", "colla runs-on shop mine", "colla runs-on blog any")
     declare(scale, "colla scale blog 5")
     declare(eliminate, "colla eliminate blog", "colla eliminate blog --yes")
     declare(eliminate, "colla rm blog", name="rm", hidden=True)

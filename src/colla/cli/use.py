@@ -191,7 +191,7 @@ async def forward(
     port: Annotated[int, typer.Argument(min=0, max=65535, help="The local port; 0 takes a free one.")] = 0,
     to: Annotated[str, typer.Option("--to", help="A port of its containers: 2222, db:5432, 19132/udp.")] = "",
 ) -> None:
-    """Open a local port that leads to a live copy, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `raw = true`."""
+    """Open a local port that leads to a live copy, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `protocol = "tcp"`."""
     async with here.client() as client:
         answer = await client.forward(name, port, to)
         try:

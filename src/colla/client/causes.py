@@ -247,20 +247,20 @@ ENDINGS: Final = (
     Kind(
         r"does not answer in HTTP|not answered in HTTP",
         "It takes connections, but hangs or speaks no plain HTTP.",
-        "Switch its own TLS off. For another protocol, begin colla.toml with: raw = true",
-        of_compose="Switch its own TLS off. For another protocol, add to the Compose file: x-colla: {{raw: true}}",
+        'Switch its own TLS off. For another protocol, begin colla.toml with: protocol = "tcp"',
+        of_compose="Switch its own TLS off. For another protocol, add to the Compose file: x-colla: {{protocol: tcp}}",
     ),
     Kind(
         r"nothing listens",
         "It runs, but opened no port in time.",
-        "Let it listen on $PORT. If it is only slow, begin colla.toml with: health.start_period_s = {more_s}"
-        "; if it serves nothing, as a bot, with the two lines: raw = true and inherits_listener = true",
+        "Let it listen on $PORT. If it is only slow, begin colla.toml with: healthcheck.start_period_s = {more_s}"
+        '; if it serves nothing, as a bot, with the two lines: protocol = "tcp" and socket_activation = true',
         of_compose="Say in the Compose file where it listens: x-colla: {{port: SERVICE:PORT}}",
     ),
     Kind(
         r"not ready within",
         "Its health check does not pass.",
-        "Correct --health, or [health] in colla.toml; `start_period_s` there gives it longer.",
+        "Correct --health, or [healthcheck] in colla.toml; `start_period_s` there gives it longer.",
         of_compose="Correct --health, or its `healthcheck`; `start_period` there gives it longer.",
     ),
     Kind(
@@ -379,7 +379,9 @@ def no_room(specification: Specification, reasons: Sequence[tuple[str, str]]) ->
         "Let one give more: colla contribute --give all",
     )
     lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
-    return CollaError("no_room", f"No computer that is here has room for {specification.name}.{lines}", hint)
+    return CollaError(
+        "no_capacity", f"No computer that is here has room for {specification.name}.{lines}", hint
+    )
 
 
 def unkept_text(name: str, files: Sequence[str]) -> str:

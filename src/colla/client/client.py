@@ -22,6 +22,7 @@ from colla.client import types
 from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
+from colla.model.public_json import decode_public, encode_public
 
 T = TypeVar("T")
 
@@ -79,7 +80,7 @@ class Client:
             raise CollaError(
                 "timeout", "colla did not answer in time.", "Look at its log with `colla log`."
             ) from None
-        return msgspec.json.decode(raw, type=kind)
+        return decode_public(raw, kind)
 
     async def _lines(
         self, method: str, path: str, kind: type[T], body: Any = None, *, query: dict[str, str] | None = None
@@ -91,7 +92,7 @@ class Client:
                 *lines, rest = (rest + piece).split(b"\n")
                 for line in lines:
                     if line.strip():
-                        yield msgspec.json.decode(line, type=kind)
+                        yield decode_public(line, kind)
 
     async def _ask(
         self, method: str, path: str, body: Any, query: dict[str, str] | None
@@ -101,7 +102,7 @@ class Client:
             raise CollaError(
                 "closed", "The client is not open.", "Use `async with Client(folder) as client`."
             )
-        data = b"" if body is None else msgspec.json.encode(body)
+        data = b"" if body is None else encode_public(body)
         target = f"/{types.API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
         headers = {"Host": "colla", "Connection": "close", types.TOKEN_HEADER: self._token}
         headers |= {"Content-Type": "application/json", "Content-Length": str(len(data))}
@@ -140,23 +141,23 @@ class Client:
 
     async def invite(self, request: types.InviteRequest) -> types.InviteAnswer:
         """Issue a ticket."""
-        return await self._call("POST", "invite", types.InviteAnswer, request)
+        return await self._call("POST", "invites", types.InviteAnswer, request)
 
     async def former_members(self) -> tuple[types.FormerMemberReport, ...]:
         """Who was removed or left."""
         return await self._call("GET", "members/former", tuple[types.FormerMemberReport, ...])
 
     async def give_pass(self, request: types.PassRequest) -> types.PassAnswer:
-        """Let a phone or a visitor use services in this member's name. Raises `CollaError` (`bad_pass`, `not_found`…)."""
-        return await self._call("POST", "passes", types.PassAnswer, request)
+        """Let a phone or a visitor use services in this member's name. Raises `CollaError` (`bad_token`, `not_found`…)."""
+        return await self._call("POST", "tokens", types.PassAnswer, request)
 
     async def passes(self) -> tuple[types.PassReport, ...]:
         """All passes that were given in the group, oldest first."""
-        return await self._call("GET", "passes", tuple[types.PassReport, ...])
+        return await self._call("GET", "tokens", tuple[types.PassReport, ...])
 
     async def revoke_pass(self, which: str) -> types.PassRevokedAnswer:
         """End a pass, named by its id or, one's own, by its name. Raises `CollaError` (`not_found`, `not_allowed`…)."""
-        return await self._call("DELETE", f"passes/{_quoted(which)}", types.PassRevokedAnswer)
+        return await self._call("DELETE", f"tokens/{_quoted(which)}", types.PassRevokedAnswer)
 
     async def audit(self) -> tuple[types.AuditLine, ...]:
         """Who was let in by whom, roles, removals, passes, commands beside replicas and keys given, oldest first."""
@@ -195,11 +196,11 @@ class Client:
 
     async def tickets(self) -> tuple[types.TicketReport, ...]:
         """All tickets that the group knows."""
-        return await self._call("GET", "tickets", tuple[types.TicketReport, ...])
+        return await self._call("GET", "invites", tuple[types.TicketReport, ...])
 
     async def revoke_ticket(self, ticket: str) -> types.ChangedAnswer:
         """Let a ticket, named by (the beginning of) its id, admit nobody any more."""
-        return await self._call("DELETE", f"tickets/{_quoted(ticket)}", types.ChangedAnswer)
+        return await self._call("DELETE", f"invites/{_quoted(ticket)}", types.ChangedAnswer)
 
     async def rename_service(self, service: str, name: str) -> types.ChangedAnswer:
         """Call a service otherwise; it stays the same service, and its replicas start anew one after the other.
@@ -240,8 +241,8 @@ class Client:
         return await self._call("GET", f"services/{_quoted(name)}/why", types.WhyReport, query=query)
 
     async def check_room(self, request: types.RoomRequest) -> None:
-        """Raises `CollaError("no_room")`, with each computer's reason, if none that is here would take the service."""
-        await self._call("POST", "room", types.Done, request)
+        """Raises `CollaError("no_capacity")`, with each computer's reason, if none that is here would take the service."""
+        await self._call("POST", "placement-check", types.Done, request)
 
     async def what_if(self, computer: str) -> tuple[types.ForecastReport, ...]:
         """What would become of the services on a computer if it died now."""
@@ -251,7 +252,7 @@ class Client:
         self, name: str, lines: int = 200, *, follow: bool = False
     ) -> AsyncIterator[types.LogLineReport]:
         """What all replicas wrote: the newest `lines` in the order of time, then with `follow` those to come."""
-        query = {"lines": str(lines), "follow": "true" if follow else "false"}
+        query = {"tail": str(lines), "follow": "true" if follow else "false"}
         return self._lines("GET", f"services/{_quoted(name)}/logs", types.LogLineReport, query=query)
 
     def exec(
@@ -294,20 +295,20 @@ class Client:
     async def eliminate(self, name: str, *, erase: bool = False) -> types.WrittenAnswer:
         """Remove the service for good. One that keeps data lies in the bin first, unless `erase`; `activate` brings it back."""
         return await self._call(
-            "DELETE", f"services/{_quoted(name)}", types.WrittenAnswer, query=_query(erase=erase)
+            "DELETE", f"services/{_quoted(name)}", types.WrittenAnswer, query=_query(purge=erase)
         )
 
     async def entrance(self, name: str) -> types.EntranceReport:
         """An address that lets a browser in which does not run as the member. Raises `CollaError("not_found")`."""
-        return await self._call("POST", f"services/{_quoted(name)}/entrance", types.EntranceReport)
+        return await self._call("POST", f"services/{_quoted(name)}/login-link", types.EntranceReport)
 
     async def page_entrance(self) -> types.EntranceReport:
         """The same for the group's page."""
-        return await self._call("POST", "page/entrance", types.EntranceReport)
+        return await self._call("POST", "dashboard/login-link", types.EntranceReport)
 
     async def code(self, text: str) -> types.CodeReport:
         """A text as a QR code. Raises `CollaError("too_long")`."""
-        return await self._call("POST", "page/code", types.CodeReport, types.CodeRequest(text))
+        return await self._call("POST", "qr", types.CodeReport, types.CodeRequest(text))
 
     async def forward(self, name: str, port: int = 0, to: str = "") -> types.ForwardAnswer:
         """Open a local port to live replicas of the service, or `to` one of its containers' ports: `[CONTAINER:]PORT[/udp]`."""
@@ -431,51 +432,51 @@ class Client:
     # -- what services keep
 
     async def data(self, name: str) -> types.DataReport:
-        """Where its data are, its history and branches. Raises `CollaError` (`not_found`, `keeps_nothing`)."""
-        return await self._call("GET", f"services/{_quoted(name)}/data", types.DataReport)
+        """Where its data are, its history and branches. Raises `CollaError` (`not_found`, `no_volume`)."""
+        return await self._call("GET", f"services/{_quoted(name)}/volume", types.DataReport)
 
     async def restore_data(self, name: str, state: str) -> types.RestoredAnswer:
-        """Let it go on from that cut or branch. Raises `CollaError` (`not_found`, `not_allowed`, `no_pen`…)."""
-        path = f"services/{_quoted(name)}/data/restore"
+        """Let it go on from that cut or branch. Raises `CollaError` (`not_found`, `not_allowed`, `no_primary`…)."""
+        path = f"services/{_quoted(name)}/volume/restore"
         body = types.RestoreRequest(state)
         return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def import_data(self, name: str, archive: Path) -> types.RestoredAnswer:
         """Let it go on from a tar, with the secrets in it. Raises as `restore_data`, and `bad_archive`."""
-        path = f"services/{_quoted(name)}/data/import"
+        path = f"services/{_quoted(name)}/volume/import"
         body = types.ImportRequest(_absolute(archive))
         return await self._call("POST", path, types.RestoredAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def export_data(self, name: str, target: Path, state: str = "") -> types.ExportedAnswer:
         """Write its data, or that cut or branch, and its secrets to a new tar. Raises `CollaError` (`target_exists`…)."""
-        path = f"services/{_quoted(name)}/data/export"
+        path = f"services/{_quoted(name)}/volume/export"
         body = types.ExportRequest(_absolute(target), state)
         return await self._call("POST", path, types.ExportedAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def open_data(self, name: str, state: str, called: str = "") -> types.WrittenAnswer:
         """Run that cut or branch beside it, as a new service. Raises as `restore_data`."""
-        path = f"services/{_quoted(name)}/data/open"
+        path = f"services/{_quoted(name)}/volume/clone"
         body = types.OpenRequest(state, called)
         return await self._call("POST", path, types.WrittenAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def drop_data(self, name: str, state: str) -> None:
         """Delete that cut or branch for good. Raises `CollaError` (`not_found`, `not_allowed`)."""
-        await self._call("DELETE", f"services/{_quoted(name)}/data/{_quoted(state)}", types.Done)
+        await self._call("DELETE", f"services/{_quoted(name)}/snapshots/{_quoted(state)}", types.Done)
 
     async def take_over(self, name: str, computer: str) -> types.WrittenAnswer:
-        """Let it go on from what that computer has, without the seats that are away. Raises `CollaError` (`no_need`…)."""
-        path = f"services/{_quoted(name)}/data/take-over"
+        """Let it go on from what that computer has, without the seats that are away. Raises `CollaError` (`failover_not_needed`…)."""
+        path = f"services/{_quoted(name)}/volume/failover"
         return await self._call("POST", path, types.WrittenAnswer, types.TakeOverRequest(computer))
 
     async def rollback(self, name: str, *, data: bool = False) -> types.RolledBackAnswer:
-        """Bring back the version before the last update, perhaps with its data. Raises `CollaError` (`no_version`, `no_cut`…)."""
+        """Bring back the version before the last update, perhaps with its data. Raises `CollaError` (`no_version`, `no_snapshot`…)."""
         path = f"services/{_quoted(name)}/rollback"
         body = types.RollbackRequest(data)
         return await self._call("POST", path, types.RolledBackAnswer, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def binned(self) -> tuple[types.BinnedReport, ...]:
         """The removed services whose data are still kept."""
-        return await self._call("GET", "bin", tuple[types.BinnedReport, ...])
+        return await self._call("GET", "trash", tuple[types.BinnedReport, ...])
 
     # -- messages, events and presence
 
@@ -539,7 +540,7 @@ class Client:
         """The subscriber has taken all events up to that place. Raises `CollaError("not_found")`."""
         request = types.TakenRequest(place)
         return await self._call(
-            "POST", f"subscribers/{_quoted(subscriber)}/taken", types.SubscriberReport, request
+            "POST", f"subscribers/{_quoted(subscriber)}/ack", types.SubscriberReport, request
         )
 
     async def subscribers(self) -> tuple[types.SubscriberReport, ...]:
@@ -570,7 +571,7 @@ class Client:
 
     def notices(self) -> AsyncIterator[types.NoticeReport]:
         """What happens on this node, as it happens; the newest of the past come first."""
-        return self._lines("GET", "notices", types.NoticeReport)
+        return self._lines("GET", "node/events", types.NoticeReport)
 
     async def contribute(self, contribution: Contribution) -> types.ContributeAnswer:
         """Decide anew what this computer gives; takes effect at once."""
@@ -583,8 +584,8 @@ class Client:
         await self._call("POST", "connect", types.Done, types.ConnectRequest(address))
 
     async def answer_line(self, line: str) -> types.AnswerLineAnswer:
-        """Dial the joiner who sent this line back, until it has joined. Raises `CollaError` (`bad_line`, `no_way`)."""
-        return await self._call("POST", "answer-line", types.AnswerLineAnswer, types.AnswerLineRequest(line))
+        """Dial the joiner who sent this line back, until it has joined. Raises `CollaError` (`bad_connect_back_code`, `no_route`)."""
+        return await self._call("POST", "connect-back", types.AnswerLineAnswer, types.AnswerLineRequest(line))
 
     async def leave(self, *, now: bool = False, anyway: bool = False) -> None:
         """Say goodbye and stop this node; its replicas stop too. Does not need any other node."""
@@ -592,7 +593,7 @@ class Client:
 
     async def shut_down(self, *, keep_replicas: bool = False) -> None:
         """Stop the node; it comes back with `colla up`. Replicas stop too unless they are to be kept."""
-        await self._call("POST", "shut-down", types.Done, types.ShutDownRequest(keep_replicas))
+        await self._call("POST", "shutdown", types.Done, types.ShutDownRequest(keep_replicas))
 
     async def environments(self) -> tuple[types.EnvironmentReport, ...]:
         """All that this computer gives or has attached."""

@@ -18,7 +18,7 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -30,8 +30,10 @@ from colla.client.keeps import KeepsSettings, how_to_keep, keeps_of, overruled
 from colla.client.project_build import NOT_TAKEN, built, gather
 from colla.client.types import DeployRequest
 from colla.client.wheels import PackagesWanted, PythonSettings, Tell, bundle, packages_wanted
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
+from colla.model.public_json import from_public
 from colla.model.service import (
     OUTGOING_USE,
     REPLICAS_MAX,
@@ -68,9 +70,9 @@ NOTHING = Content(frozenset(), frozenset(), (), (), False)
 
 
 def read_content(folder: Path) -> Content:
-    """List the folder. Raises `CollaError`: `folder_missing`, `not_a_folder`, `unreadable`, `folder_empty`."""
+    """List the folder. Raises `CollaError`: `directory_missing`, `not_a_directory`, `unreadable`, `directory_empty`."""
     if not os.path.lexists(folder):
-        raise CollaError("folder_missing", f"There is no folder {folder}.", "Check its path.")
+        raise CollaError("directory_missing", f"There is no folder {folder}.", "Check its path.")
     top: list[str] = []
     second: list[str] = []
     databases: list[str] = []
@@ -92,7 +94,7 @@ def read_content(folder: Path) -> Content:
         ):
             databases.append(path)
     if not files:
-        raise CollaError("folder_empty", f"The folder {folder} has no files.", "Put at least one into it.")
+        raise CollaError("directory_empty", f"The folder {folder} has no files.", "Put at least one into it.")
     installed = any(path.endswith(".dist-info") for path in top)
     return Content(frozenset(top), frozenset(second), tuple(databases), tuple(private), installed)
 
@@ -122,7 +124,9 @@ def _list(directory: Path) -> list[os.DirEntry[str]]:
         with os.scandir(directory) as entries:
             return sorted(entries, key=lambda entry: entry.name)
     except NotADirectoryError:
-        raise CollaError("not_a_folder", f"{directory} is no folder.", "Give the path of a folder.") from None
+        raise CollaError(
+            "not_a_directory", f"{directory} is no folder.", "Give the path of a folder."
+        ) from None
     except OSError as error:
         raise _unreadable(directory, (error.strerror or str(error)).lower()) from None
 
@@ -223,7 +227,7 @@ class LimitsSettings(Limits, frozen=True, forbid_unknown_fields=True):
 
 
 class HealthSettings(HealthCheck, frozen=True, forbid_unknown_fields=True):
-    """`[health]`."""
+    """`[healthcheck]`."""
 
 
 class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -237,19 +241,19 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     uses: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     """The names of those without which it must not start; their values are never in a file of the folder."""
-    raw: bool = False
-    inherits_listener: bool = False
+    protocol: Literal["http", "tcp"] = "http"
+    inherits_listener: bool = msgspec.field(default=False, name="socket_activation")
     used_by: tuple[str, ...] | None = None
-    origins: tuple[str, ...] = ()
+    origins: tuple[str, ...] = msgspec.field(default=(), name="allowed_origins")
     public: bool = False
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     limits: LimitsSettings = LimitsSettings()
-    health: HealthSettings = HealthSettings()
+    health: HealthSettings = msgspec.field(default=HealthSettings(), name="healthcheck")
     python: PythonSettings = PythonSettings()
-    keeps: KeepsSettings | None = None
+    keeps: KeepsSettings | None = msgspec.field(default=None, name="volume")
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -301,7 +305,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """That it seems to write, and how to keep that; for a service that keeps nothing yet."""
 
     def keeping(self, folders: tuple[str, ...]) -> DeployPlan:
-        """The same, keeping the volumes of its image, unless it says itself what is kept. Raises `CollaError("bad_keeps")`."""
+        """The same, keeping the volumes of its image, unless it says itself what is kept. Raises `CollaError("bad_volume")`."""
         if self.specification.keeps or not (folders or self.keeps_said.writes):
             return self
         replace = msgspec.structs.replace
@@ -330,8 +334,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
 def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     """Recognise the folder at `path`, or the one file that is a whole service: a module or an image's archive.
 
-    Raises `CollaError`: `folder_missing`, `not_a_folder`, `folder_empty`, `unreadable`, `bad_colla_toml`, `bad_name`,
-    `bad_replicas`, `not_recognised`, `ambiguous`, `not_supported`, `bad_command`, `bad_health`, `bad_keeps`.
+    Raises `CollaError`: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`, `bad_name`,
+    `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`, `bad_healthcheck`, `bad_volume`.
     """
     content = NOTHING if path.is_file() else read_content(path)
     settings = _granted(_read_settings(path) if SETTINGS_NAME in content.top else FolderSettings(), said)
@@ -349,7 +353,9 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         health = msgspec.structs.replace(health, path=said.health_path)
     if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
         raise CollaError(
-            "bad_health", "A service's health is checked in one way.", "Choose one of path, tcp and command."
+            "bad_healthcheck",
+            "A service's health is checked in one way.",
+            "Choose one of path, tcp and command.",
         )
     kept = overruled(settings.keeps, said.keep, said.writes, said.replicas)
     keeps_now = kept.folders or settings.keeps or (kept.writes and environment != CONTAINER)
@@ -359,7 +365,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
         command=command,
         env={key: _text(value) for key, value in settings.env.items()} | said.env,
         uses=_check_uses(settings.uses),
-        raw=settings.raw,
+        raw=settings.protocol == "tcp",
         inherits_listener=settings.inherits_listener,
         used_by=settings.used_by,
         origins=check_origins(settings.origins),
@@ -401,9 +407,13 @@ def _completed(
     if memory_said:
         del limits["memory_bytes"]
     said = tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")) if SETTINGS_NAME in content.top else {}
-    for table, values in (("limits", limits), ("health", health)):
-        unsaid = {key: value for key, value in values.items() if key not in said.get(table, ())}
-        specification = replace(specification, **{table: replace(getattr(specification, table), **unsaid)})
+    limits = {key: value for key, value in limits.items() if key not in said.get("limits", ())}
+    health = {key: value for key, value in health.items() if key not in said.get("healthcheck", ())}
+    specification = replace(
+        specification,
+        limits=replace(specification.limits, **limits),
+        health=replace(specification.health, **health),
+    )
     if way.local_only and not specification.home:
         specification = replace(specification, home=f"http://{specification.name}.localhost")
     stays_here = way is IMAGE or (way.build is not None and not program)
@@ -439,7 +449,7 @@ def _recognise_file(
     if name.endswith(IMAGE_SUFFIXES) and environment in ("", CONTAINER):
         return CONTAINER, command, "a container image"
     hint = "Unpack it and give the folder." if name.endswith(".zip") else f"Give its folder: {path.parent}"
-    raise CollaError("not_a_folder", f"{path} is a file; a folder is deployed.", hint)
+    raise CollaError("not_a_directory", f"{path} is a file; a folder is deployed.", hint)
 
 
 def _granted(settings: FolderSettings, said: Said) -> FolderSettings:
@@ -467,7 +477,9 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
 def _read_settings(folder: Path) -> FolderSettings:
     path = folder / SETTINGS_NAME
     try:
-        return msgspec.toml.decode(path.read_bytes(), type=FolderSettings)
+        table = msgspec.toml.decode(path.read_bytes())
+        _reject_renamed_keys(path, table)
+        return from_public(table, FolderSettings)
     except OSError as error:
         raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -475,6 +487,21 @@ def _read_settings(folder: Path) -> FolderSettings:
 
         hint = how_to_write(str(error), FolderSettings)
         raise CollaError("bad_colla_toml", f"{path} is not right: {error}.", hint) from None
+
+
+def _reject_renamed_keys(path: Path, table: dict[str, Any]) -> None:
+    """Raise `CollaError("bad_colla_toml")` with all keys of the file that an earlier version of colla used."""
+    renames = []
+    for key, value in table.items():
+        new_key = legacy_names.COLLA_TOML_KEYS.get(key, key)
+        if new_key != key:
+            renames.append(f"`{key}` to `{new_key}`")
+        if isinstance(value, dict):
+            inner = legacy_names.COLLA_TOML_SECTION_KEYS.get(new_key, {})
+            renames += [f"`{key}.{old}` to `{new_key}.{inner[old]}`" for old in value if old in inner]
+    if renames:
+        message = f"{path} uses keys that were renamed."
+        raise CollaError("bad_colla_toml", message, f"Change {', '.join(renames)}.")
 
 
 def _secrets_of(settings: FolderSettings, environment: str) -> tuple[str, ...]:
@@ -573,7 +600,7 @@ def _recognise_modules(
     if not command and len(modules) != 1:
         hint = "Say which: --environment wasm --command NAME.wasm"
         what = f"has several modules: {', '.join(modules)}" if modules else "has no .wasm module at its top"
-        raise CollaError("ambiguous" if modules else "not_recognised", f"{path} {what}.", hint)
+        raise CollaError("ambiguous" if modules else "not_recognized", f"{path} {what}.", hint)
     return WASM, command or (modules[0],), f"a WebAssembly module ({(command or modules)[0]})"
 
 
@@ -581,39 +608,39 @@ def _not_an_image(path: Path) -> CollaError:
     hint = (
         "Build the image, save it, and deploy the archive: podman build -t it . && podman save -o it.tar it"
     )
-    return CollaError("not_recognised", f"{path} is no image of a container.", hint)
+    return CollaError("not_recognized", f"{path} is no image of a container.", hint)
 
 
 def _not_recognised(path: Path, content: Content, environment: str) -> CollaError:
     composed = [name for name in COMPOSE_NAMES if name in content.top]
     if composed:
         hint = f"Deploy that file: colla deploy {shlex.quote(str(path / composed[0]))}"
-        return CollaError("not_recognised", f"{path} is a Compose project.", hint)
+        return CollaError("not_recognized", f"{path} is a Compose project.", hint)
     for name in sorted(COMPILED.keys() & content.top):
         hint = f"Run `{COMPILED[name]}`, then: colla deploy out --name {_name_from(path)} --command 'bin/*'"
-        return CollaError("not_recognised", f"{path} is a program that has to be compiled ({name}).", hint)
+        return CollaError("not_recognized", f"{path} is a program that has to be compiled ({name}).", hint)
     archives = [name for name in sorted(content.top) if name.endswith(IMAGE_SUFFIXES)]
     if archives:
         hint = f"If it is a container image, deploy that file: colla deploy {shlex.quote(str(path / archives[0]))}"
-        return CollaError("not_recognised", f"{path} has an archive at its top and nothing to run.", hint)
+        return CollaError("not_recognized", f"{path} has an archive at its top and nothing to run.", hint)
     if environment == PROCESS:
         return CollaError(
-            "not_recognised",
+            "not_recognized",
             f"Nothing in {path} says which command starts the program.",
             "Give --command 'python3 app.py', or a Procfile with a line `web: …`.",
         )
     for name in BUILT_FOLDERS:
         if f"{name}/index.html" in content.second:
             hint = f"Deploy that folder: colla deploy {shlex.quote(str(path / name))}"
-            return CollaError("not_recognised", f"{path} has its index.html in {name}/.", hint)
+            return CollaError("not_recognized", f"{path} has its index.html in {name}/.", hint)
     if pages := tuple(name for name in sorted(content.top) if name.lower().endswith((".html", ".htm"))):
         return CollaError(
-            "not_recognised",
+            "not_recognized",
             f"{path} has {_some(pages)}, but no index.html.",
             "Rename its first page to index.html, or say --environment static; a program needs --command '…'.",
         )
     return CollaError(
-        "not_recognised",
+        "not_recognized",
         f"{path} has no index.html, Procfile or Dockerfile, and no program in Python, Node.js or PHP that is known to serve.",
         "Serve its files as they are with --environment static, or run a program with --command 'python3 app.py'.",
     )

@@ -50,7 +50,7 @@ class Way(msgspec.Struct, frozen=True):
 
 
 def ways_of(folder: Path, top: frozenset[str]) -> list[Way]:
-    """All that the names at its top suggest; several are a question to its owner. Raises `CollaError`: `unreadable`, `not_recognised`."""
+    """All that the names at its top suggest; several are a question to its owner. Raises `CollaError`: `unreadable`, `not_recognized`."""
     if "Procfile" in top:
         return [Way(_procfile_line(folder / "Procfile"), "Procfile", True)]
     found = [*_node_ways(folder, top), *_python_ways(folder, top), *_php_ways(folder, top)]
@@ -68,7 +68,7 @@ def _procfile_line(path: Path) -> str:
             kinds.append(kind.strip())
     found = f" (it has: {', '.join(kinds)})" if kinds else ""
     raise CollaError(
-        "not_recognised", f"{path} has no line `web: COMMAND`{found}.", "Add one, or give --command."
+        "not_recognized", f"{path} has no line `web: COMMAND`{found}.", "Add one, or give --command."
     )
 
 

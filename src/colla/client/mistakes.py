@@ -12,6 +12,7 @@ from msgspec import inspect
 
 from colla.client.causes import NAME
 from colla.client.types import FailureReport
+from colla.model.public_json import public_name
 
 HEAD_BYTES: Final = 256
 NOT_EXECUTED: Final = re.compile(
@@ -23,8 +24,8 @@ SYSTEMS: Final = {b"MZ": "Windows", b"\xcf\xfa\xed\xfe": "macOS"}
 LINES: Final = {
     "replicas = 2": ("replicas", "copies", "instances"),
     "limits.memory_bytes = 536870912  # 512 MiB": ("memory_bytes", "memory", "ram"),
-    'health.path = "/up"': ("health", "healthcheck"),
-    'keeps.data = ["/data"]': ("keeps", "keep", "volumes"),
+    'healthcheck.path = "/up"': ("healthcheck", "health_check"),
+    'volume.paths = ["/data"]': ("volume", "volumes"),
     'command = "python3 app.py"': ("command", "cmd", "start", "run"),
     'env.NAME = "value"': ("env",),
 }
@@ -96,6 +97,8 @@ def how_to_write(error: str, settings: type) -> str:
             return f"Did you mean `{near[0]}`? Write it so, above any [section]."
         beside = (key.split(".")[-1] for key in keys if key.split(".")[:-1] == path)
         return f"Take it out. There may stand: {', '.join(beside)}."
+    if path == ["protocol"]:
+        return 'Write protocol = "http" or protocol = "tcp".'
     if expected and path:
         return f"Write it like this: {word} = {VALUES.get(expected[1], '{ NAME = … }')}"
     return 'Correct that line: each is KEY = VALUE, with text in "quotes".'
@@ -104,5 +107,7 @@ def how_to_write(error: str, settings: type) -> str:
 def _keys(kind: inspect.Type) -> list[str]:
     if isinstance(kind, inspect.UnionType):
         return [key for each in kind.types for key in _keys(each)]
-    fields = kind.fields if isinstance(kind, inspect.StructType) else ()
-    return [one.name for one in fields] + [f"{one.name}.{key}" for one in fields for key in _keys(one.type)]
+    if not isinstance(kind, inspect.StructType):
+        return []
+    fields = {public_name(kind.cls, one.encode_name): one.type for one in kind.fields}
+    return [*fields, *(f"{name}.{key}" for name, inner in fields.items() for key in _keys(inner))]

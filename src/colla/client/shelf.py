@@ -27,8 +27,10 @@ from colla.client.compose.project import read_compose
 from colla.client.compose.reading import Circumstances
 from colla.client.deploying import NOTHING_SAID, Said, name_like
 from colla.client.types import Question
+from colla.model import legacy_names
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
+from colla.model.public_json import public_names
 
 CATALOG_VERSION: Final = 1
 FOLDER: Final = ".shelf"
@@ -50,6 +52,7 @@ class _Entry(msgspec.Struct):
     port: str | int | None = None
 
 
+@public_names(legacy_names.APP_FIELDS)
 class App(msgspec.Struct, frozen=True):
     """One of the shelf, with what it will need and what it keeps; `refused` says why it cannot run in a group."""
 
@@ -82,7 +85,7 @@ def is_address(source: str) -> bool:
 
 
 def read_catalogue(source: str, only: str = "") -> Catalogue:
-    """Fetch it and judge its apps, or `only` that one. Blocks. Raises `CollaError("bad_catalogue")`."""
+    """Fetch it and judge its apps, or `only` that one. Blocks. Raises `CollaError("bad_catalog")`."""
     source = _whole(source)
     try:
         with (
@@ -92,16 +95,16 @@ def read_catalogue(source: str, only: str = "") -> Catalogue:
         ):
             data = stream.read(CATALOGUE_BYTES_MAX + 1)
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise CollaError("bad_catalogue", f"{source} cannot be read: {error}.", HOW) from None
+        raise CollaError("bad_catalog", f"{source} cannot be read: {error}.", HOW) from None
     try:
         entries = (
             msgspec.json.decode(data, type=dict[str, _Entry]) if len(data) <= CATALOGUE_BYTES_MAX else {}
         )
     except UNDECODABLE as error:
-        raise CollaError("bad_catalogue", f"{source} is no catalogue: {error}.", HOW) from None
+        raise CollaError("bad_catalog", f"{source} is no catalogue: {error}.", HOW) from None
     if not 1 <= len(entries) <= APPS_MAX:
         text = f"A catalogue has 1 to {APPS_MAX} apps in at most {CATALOGUE_BYTES_MAX >> 20} MiB; {source} has not."
-        raise CollaError("bad_catalogue", text, HOW)
+        raise CollaError("bad_catalog", text, HOW)
     named = {name_like(name): entry for name, entry in entries.items() if name_like(name)}
     return Catalogue(
         source, tuple(_app(name, entry, name_like(only) in ("", name)) for name, entry in named.items())
@@ -174,7 +177,7 @@ class Shelf:
         self._folder = home / FOLDER
 
     def catalogues(self) -> list[Catalogue]:
-        """In the order of their sources. Raises `CollaError("bad_catalogue")`."""
+        """In the order of their sources. Raises `CollaError("bad_catalog")`."""
         found = []
         for path in self._folder.glob("*.json"):
             try:
@@ -184,7 +187,7 @@ class Shelf:
                 found.append(msgspec.json.decode(content, type=Catalogue))
             except UNDECODABLE:
                 raise CollaError(
-                    "bad_catalogue", f"{path} is damaged.", "Delete it, and add its catalogue again."
+                    "bad_catalog", f"{path} is damaged.", "Delete it, and add its catalogue again."
                 ) from None
         return sorted(found, key=lambda one: one.source)
 
@@ -194,12 +197,12 @@ class Shelf:
 
     def add(self, source: str) -> Catalogue:
         """Read a catalogue, or read it anew. A name that another one has stays that one's: an app that is installed again gets
-        the secrets and data of its predecessor. Raises `CollaError("bad_catalogue")`.
+        the secrets and data of its predecessor. Raises `CollaError("bad_catalog")`.
         """
         others = [one for one in self.catalogues() if one.source != _whole(source)]
         if len(others) >= CATALOGUES_MAX:
             raise CollaError(
-                "bad_catalogue", "The shelf is full.", "Take a catalogue off: `colla apps remove`."
+                "bad_catalog", "The shelf is full.", "Take a catalogue off: `colla apps remove`."
             )
         catalogue, taken = read_catalogue(source), {app.name for one in others for app in one.apps}
         own = tuple(app for app in catalogue.apps if app.name not in taken)

@@ -11,7 +11,9 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from colla.model import legacy_names
 from colla.model.contribution import Contribution
+from colla.model.public_json import public_names
 from colla.model.service import SECRETS_MAX
 from colla.model.service import Specification as Specification
 
@@ -49,8 +51,8 @@ class ComputerHas(msgspec.Struct, frozen=True):
 class NoWay(msgspec.Struct, frozen=True):
     """Nobody of the group has answered this joiner: why, and the line to send back to who invited."""
 
-    why: str
-    line: str
+    why: str = msgspec.field(name="reason")
+    line: str = msgspec.field(name="code")
 
 
 class NodeReport(msgspec.Struct, frozen=True):
@@ -66,7 +68,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     member: str
     member_name: str
     joined: bool
-    join_problem: str
+    join_problem: str = msgspec.field(name="join_error")
     version: str
     pid: int
     port: int
@@ -79,9 +81,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     object_bytes: int
     resident_bytes: int
     uptime_s: float
-    join_again: bool = False
-    has: ComputerHas = ComputerHas()
-    no_way: NoWay | None = None
+    join_again: bool = msgspec.field(default=False, name="join_retrying")
+    has: ComputerHas = msgspec.field(default=ComputerHas(), name="resources")
+    no_way: NoWay | None = msgspec.field(default=None, name="connect_back")
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
@@ -106,13 +108,13 @@ class ConnectRequest(msgspec.Struct, frozen=True):
 class AnswerLineRequest(msgspec.Struct, frozen=True):
     """The line that `colla join` showed to who was invited."""
 
-    line: str
+    line: str = msgspec.field(name="code")
 
 
 class AnswerLineAnswer(msgspec.Struct, frozen=True):
     """The name of the computer that has joined."""
 
-    computer: str
+    computer: str = msgspec.field(name="node")
 
 
 class LeaveRequest(msgspec.Struct, frozen=True):
@@ -120,9 +122,9 @@ class LeaveRequest(msgspec.Struct, frozen=True):
     take the folder out of the groups of this computer, too, once the node has ended.
     """
 
-    now: bool = False
-    anyway: bool = False
-    put_aside: bool = False
+    now: bool = msgspec.field(default=False, name="skip_drain")
+    anyway: bool = msgspec.field(default=False, name="force")
+    put_aside: bool = msgspec.field(default=False, name="archive_directory")
 
 
 class ShutDownRequest(msgspec.Struct, frozen=True):
@@ -151,7 +153,7 @@ class NoticeReport(msgspec.Struct, frozen=True):
 class DoctorLine(msgspec.Struct, frozen=True):
     """One check: `ok`, `warning` or `problem`, what was seen, what to do."""
 
-    verdict: str
+    verdict: str = msgspec.field(name="status")
     subject: str
     text: str
     hint: str = ""
@@ -175,7 +177,7 @@ class ServiceReport(msgspec.Struct, frozen=True):
     name: str
     owner: str
     active: bool
-    replicas_wanted: int
+    replicas_wanted: int = msgspec.field(name="desired_replicas")
     version: int
     object: str
     object_bytes: int
@@ -186,15 +188,15 @@ class ServiceReport(msgspec.Struct, frozen=True):
     conflicts: tuple[str, ...] = ()
     secrets_missing: tuple[str, ...] = ()
     """Secrets that it needs and that nobody has set: no replica starts without them."""
-    changeable: bool = True
+    changeable: bool = msgspec.field(default=True, name="can_modify")
     """Whether this computer's member may change it."""
-    forsaken: bool = False
+    forsaken: bool = msgspec.field(default=False, name="orphaned")
     """Its owner does not belong to the group any more: it runs on when somebody adopts it."""
     runs_on: tuple[str, ...] = ("any",)
     """Who may run it, as in `RunsOnRequest`; the owner stands by name."""
     dispatcher_missing: bool = False
     """No computer is here that may master it: nothing is started or repaired."""
-    erased_at_s: float = 0.0
+    erased_at_s: float = msgspec.field(default=0.0, name="purge_at_s")
     """Until when it lies in the bin (Unix time); 0 if it does not."""
 
 
@@ -202,7 +204,7 @@ class WhyLineReport(msgspec.Struct, frozen=True):
     """One computer's part in a service: a stable verdict and a sentence."""
 
     node: str
-    verdict: str
+    verdict: str = msgspec.field(name="status")
     reason: str
     score: float
 
@@ -216,11 +218,11 @@ class FailureReport(msgspec.Struct, frozen=True):
     node: str
     version: int
     age_s: float
-    ending: str
+    ending: str = msgspec.field(name="exit_summary")
     cause: str
     hint: str
-    lines: tuple[str, ...] = ()
-    local: bool = False
+    lines: tuple[str, ...] = msgspec.field(default=(), name="log_lines")
+    local: bool = msgspec.field(default=False, name="node_specific")
 
 
 class RoomRequest(msgspec.Struct, frozen=True):
@@ -242,15 +244,15 @@ class WhyReport(msgspec.Struct, frozen=True):
     service: str
     master: str
     term: int
-    wanted: int
-    running: int
-    lines: tuple[WhyLineReport, ...]
+    wanted: int = msgspec.field(name="desired_replicas")
+    running: int = msgspec.field(name="running_replicas")
+    lines: tuple[WhyLineReport, ...] = msgspec.field(name="nodes")
     history: tuple[str, ...]
-    data: tuple[str, ...] = ()
+    data: tuple[str, ...] = msgspec.field(default=(), name="volume_warnings")
     """Of a service that keeps data: why nobody can write, and what its owner should know."""
     failures: tuple[FailureReport, ...] = ()
     """On each computer the first and the last of the version that failed there last; the oldest first."""
-    serving: tuple[int, ...] = ()
+    serving: tuple[int, ...] = msgspec.field(default=(), name="serving_versions")
     """The version of each replica that answers."""
     advice: tuple[str, ...] = ()
     """What would make it work better."""
@@ -259,23 +261,23 @@ class WhyReport(msgspec.Struct, frozen=True):
 class ForecastReport(msgspec.Struct, frozen=True):
     """What would become of one service if a computer died now. `staying` go on answering; a new replica starts on one of `takers`.
 
-    `lacks` says why none would: `room`, `files`, `secrets`, `master`; or `answer`, when its master does not say. `crowded`: the
+    `lacks` says why none would: `capacity`, `files`, `secrets`, `master`; or `no_response`, when its master does not say. `crowded`: the
     takers have room for this one, but perhaps not for all that would come.
     """
 
     service: str
-    staying: tuple[str, ...] = ()
-    takers: tuple[str, ...] = ()
-    lacks: str = ""
-    crowded: bool = False
-    data: str = ""
-    """What it keeps is `safe`, or loses the last `moment`, or what copies are `behind`. Such a one may also lack `data` or `seats`."""
+    staying: tuple[str, ...] = msgspec.field(default=(), name="remaining_nodes")
+    takers: tuple[str, ...] = msgspec.field(default=(), name="candidate_nodes")
+    lacks: str = msgspec.field(default="", name="blocked_by")
+    crowded: bool = msgspec.field(default=False, name="capacity_contended")
+    data: str = msgspec.field(default="", name="data_loss")
+    """What its volume would lose: `none`, `last_writes` or `replication_lag`. It may also lack `data` or `quorum`."""
 
 
 class LogsRequest(msgspec.Struct, frozen=True):
     """The newest `lines` of all replicas, then, with `follow`, those to come."""
 
-    lines: Annotated[int, Meta(ge=0, le=1000)] = 200
+    lines: Annotated[int, Meta(ge=0, le=1000)] = msgspec.field(default=200, name="tail")
     follow: bool = False
 
 
@@ -289,6 +291,7 @@ class ExecCommand(msgspec.Struct, frozen=True):
     """In which of several; else in the one to which its name leads."""
 
 
+@public_names(legacy_names.EXEC_OUTPUT_FIELDS)
 class ExecOutputReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """A piece of what the command wrote. The last one has its `code` (below 0: minus the signal that ended it), or says in
     `problem` why there is none.
@@ -313,6 +316,7 @@ class LogLineReport(msgspec.Struct, frozen=True):
     text: str
 
 
+@public_names(legacy_names.REPLICA_STATS_FIELDS)
 class ReplicaStatsReport(msgspec.Struct, frozen=True):
     """What a replica uses now; None where its computer cannot tell."""
 
@@ -337,15 +341,15 @@ class DeployRequest(msgspec.Struct, frozen=True):
     activate: bool = True
     runs_on: tuple[str, ...] = ()
     """As in `RunsOnRequest`. Left out: as the specification names them, or as it is; a new service is any member's to run."""
-    keeps_unsaid: tuple[str, ...] = ()
-    """Which of `writes`, `seats` and `bytes_max` of the specification's `keeps` stay as they are; of a new service, `writes` is then
+    keeps_unsaid: tuple[str, ...] = msgspec.field(default=(), name="volume_unspecified")
+    """Which of `consistency`, `replicas` and `max_size_bytes` of the volume stay as they are; of a new service, `consistency` is then
     chosen by how many computers can vote. A service that keeps folders goes on keeping them, named again or not."""
     after_failure: bool = False
     """The version that it replaces did not start: a rollback goes on leading to the one before that, and to its data."""
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):
-    """Who may run a service beside its owner: `MEMBER` (or `member:MEMBER`) and `computer:COMPUTER`, by names or ids; or `mine`; or `any`."""
+    """Who may run a service beside its owner: `MEMBER` (or `member:MEMBER`) and `node:COMPUTER`, by names or ids; or `mine`; or `any`."""
 
     runs_on: tuple[str, ...]
 
@@ -355,11 +359,12 @@ class WrittenAnswer(msgspec.Struct, frozen=True):
 
     service: str
     name: str
-    copies: int
+    copies: int = msgspec.field(name="durable_nodes")
     created: bool = False
     warning: str = ""
 
 
+@public_names(legacy_names.APP_VARIABLE_FIELDS)
 class Question(msgspec.Struct, frozen=True):
     """A variable of a Compose file that a person may choose, or must (`required`); unless `lacking` the file has a `default` for it."""
 
@@ -391,7 +396,7 @@ class ScaleRequest(msgspec.Struct, frozen=True):
 class EliminateRequest(msgspec.Struct, frozen=True):
     """`erase`: with its data and their history, at once."""
 
-    erase: bool = False
+    erase: bool = msgspec.field(default=False, name="purge")
 
 
 class BinnedReport(msgspec.Struct, frozen=True):
@@ -399,27 +404,27 @@ class BinnedReport(msgspec.Struct, frozen=True):
 
     name: str
     owner: str
-    erased_at_s: float
+    erased_at_s: float = msgspec.field(name="purge_at_s")
 
 
 class SeatReport(msgspec.Struct, frozen=True):
-    """One computer's part in a service's data: as `voter`, `copy` (no vote), `witness` (no data) or `former` (fed no more).
+    """One computer's part in a service's data: as `voter`, `non_voter`, `witness` (no data) or `former` (fed no more).
 
     Of one that is not `here` nothing more is known. `newest`: of those that are.
     """
 
-    computer: str
+    computer: str = msgspec.field(name="node")
     role: str
-    here: bool
+    here: bool = msgspec.field(name="online")
     has_data: bool = False
     newest: bool = False
-    needed: bool = False
+    needed: bool = msgspec.field(default=False, name="critical")
     """Without it the service would stand still."""
-    behind_writes: int = 0
-    behind_s: float = 0.0
+    behind_writes: int = msgspec.field(default=0, name="lag_writes")
+    behind_s: float = msgspec.field(default=0.0, name="lag_s")
     written_at_s: float = 0.0
     disk_bytes: int = 0
-    trouble: str = ""
+    trouble: str = msgspec.field(default="", name="error")
 
 
 class CutReport(msgspec.Struct, frozen=True):
@@ -430,7 +435,7 @@ class CutReport(msgspec.Struct, frozen=True):
 
     name: str
     at_s: float
-    occasion: str
+    occasion: str = msgspec.field(name="trigger")
     version: int
     size_bytes: int
     writes_since: int
@@ -440,42 +445,42 @@ class BranchReport(msgspec.Struct, frozen=True):
     """A state that was put aside. `answers` confirmed writes that only it has; `until_s` 0: until it is dropped."""
 
     name: str
-    computers: tuple[str, ...]
+    computers: tuple[str, ...] = msgspec.field(name="nodes")
     at_s: float
-    why: str
-    answers: int
+    why: str = msgspec.field(name="reason")
+    answers: int = msgspec.field(name="acknowledged_writes")
     size_bytes: int
-    until_s: float
+    until_s: float = msgspec.field(name="expires_at_s")
 
 
 class DataReport(msgspec.Struct, frozen=True):
     """How the data of a service stand. `holder` has the pen; `trouble` says why nobody can write. History and branches: newest first."""
 
     service: str
-    writes: str
-    folders: tuple[str, ...]
-    holder: str
+    writes: str = msgspec.field(name="consistency")
+    folders: tuple[str, ...] = msgspec.field(name="paths")
+    holder: str = msgspec.field(name="primary")
     size_bytes: int
-    bytes_max: int
-    seats: tuple[SeatReport, ...] = ()
-    history: tuple[CutReport, ...] = ()
-    history_bytes: int = 0
+    bytes_max: int = msgspec.field(name="max_size_bytes")
+    seats: tuple[SeatReport, ...] = msgspec.field(default=(), name="replicas")
+    history: tuple[CutReport, ...] = msgspec.field(default=(), name="snapshots")
+    history_bytes: int = msgspec.field(default=0, name="snapshots_bytes")
     branches: tuple[BranchReport, ...] = ()
-    capture: str = ""
-    """`sqlite` or `cuts`; told to who may change the service."""
-    capture_why: str = ""
-    trouble: str = ""
+    capture: str = msgspec.field(default="", name="capture_mode")
+    """`sqlite` or `freeze`; told to who may change the service."""
+    capture_why: str = msgspec.field(default="", name="capture_reason")
+    trouble: str = msgspec.field(default="", name="error")
     advice: tuple[str, ...] = ()
-    version_before: int = 0
+    version_before: int = msgspec.field(default=0, name="rollback_version")
     """What a rollback would bring back, with the data of `cut_before`."""
-    cut_before: str = ""
-    erased_at_s: float = 0.0
+    cut_before: str = msgspec.field(default="", name="rollback_snapshot")
+    erased_at_s: float = msgspec.field(default=0.0, name="purge_at_s")
 
 
 class RestoreRequest(msgspec.Struct, frozen=True):
     """The name of a cut or a branch."""
 
-    state: Annotated[str, Meta(min_length=1)]
+    state: Annotated[str, Meta(min_length=1)] = msgspec.field(name="snapshot")
 
 
 class ImportRequest(msgspec.Struct, frozen=True):
@@ -488,7 +493,7 @@ class RestoredAnswer(msgspec.Struct, frozen=True):
     """Restoring the state `undo` brings back what was there; `secrets` have other values now."""
 
     service: str
-    undo: str
+    undo: str = msgspec.field(name="undo_snapshot")
     secrets: tuple[str, ...] = ()
     warning: str = ""
 
@@ -497,7 +502,7 @@ class ExportRequest(msgspec.Struct, frozen=True):
     """Write a cut or a branch, or else the data as they are, to a new file at this absolute path."""
 
     path: str
-    state: str = ""
+    state: str = msgspec.field(default="", name="snapshot")
 
 
 class ExportedAnswer(msgspec.Struct, frozen=True):
@@ -513,20 +518,20 @@ class ExportedAnswer(msgspec.Struct, frozen=True):
 class OpenRequest(msgspec.Struct, frozen=True):
     """Run a cut or a branch, or else a copy of the data as they are, under this name, or else `SERVICE-old`."""
 
-    state: str = ""
+    state: str = msgspec.field(default="", name="snapshot")
     name: str = ""
 
 
 class TakeOverRequest(msgspec.Struct, frozen=True):
     """Go on from what this computer has."""
 
-    computer: str
+    computer: str = msgspec.field(name="node")
 
 
 class RollbackRequest(msgspec.Struct, frozen=True):
     """`data`: those of before the update come back too."""
 
-    data: bool = False
+    data: bool = msgspec.field(default=False, name="restore_volume")
 
 
 class RolledBackAnswer(msgspec.Struct, frozen=True):
@@ -560,7 +565,7 @@ class EntranceReport(msgspec.Struct, frozen=True):
 
     service: str
     url: str
-    needed: bool
+    needed: bool = msgspec.field(name="required")
     """Whether the member's own browser needs it, too: this system does not tell whose process a connection comes from."""
 
 
@@ -587,17 +592,17 @@ class MemberReport(msgspec.Struct, frozen=True):
     name: str
     role: str
     nodes: tuple[str, ...]
-    present: bool
+    present: bool = msgspec.field(name="online")
     me: bool = False
 
 
 class ComputerReport(msgspec.Struct, frozen=True):
-    """One node of the group as this one sees it. `phase`: present, suspected, absent or left."""
+    """One node of the group as this one sees it. `phase`: online, suspected, offline or left."""
 
     node: str
     name: str
     member: str
-    phase: str
+    phase: str = msgspec.field(name="status")
     me: bool
     since_s: float
     agents: tuple[str, ...]
@@ -617,7 +622,7 @@ class StatusReport(msgspec.Struct, frozen=True):
     """The group at a glance."""
 
     node: NodeReport
-    computers: tuple[ComputerReport, ...]
+    computers: tuple[ComputerReport, ...] = msgspec.field(name="nodes")
     services: tuple[ServiceReport, ...]
     warnings: tuple[str, ...] = ()
 
@@ -628,12 +633,12 @@ class InviteRequest(msgspec.Struct, frozen=True):
     from now on, and which its tickets name; `none` ends that.
     """
 
-    my_computer: bool = False
+    my_computer: bool = msgspec.field(default=False, name="own_node")
     expiry_s: float = 7 * 24 * 3600.0
     role: str = "member"
     uses: int = 1
     member: str = ""
-    introducer: str = ""
+    introducer: str = msgspec.field(default="", name="external_relay")
 
 
 class InstallReport(msgspec.Struct, frozen=True):
@@ -641,21 +646,21 @@ class InstallReport(msgspec.Struct, frozen=True):
     computer's network; it is empty where nobody can hand the bundle out, and `problem` says why this computer cannot.
     """
 
-    line: str
-    anywhere: bool
-    needs: str
-    problem: str = ""
+    line: str = msgspec.field(name="command")
+    anywhere: bool = msgspec.field(name="works_outside_lan")
+    needs: str = msgspec.field(name="requirements")
+    problem: str = msgspec.field(default="", name="error")
 
 
 class InviteAnswer(msgspec.Struct, frozen=True):
     """The ticket as text; `install` where this computer has a bundle."""
 
-    ticket: str
+    ticket: str = msgspec.field(name="join_token")
     group_name: str
-    expires_s: float
-    copies: int
+    expires_s: float = msgspec.field(name="expires_at_s")
+    copies: int = msgspec.field(name="durable_nodes")
     install: InstallReport | None = None
-    outlook: str = ""
+    outlook: str = msgspec.field(default="", name="connectivity_warning")
     """What stands in the way of newcomers from other homes, if anything."""
 
 
@@ -701,20 +706,21 @@ class DelegatesRequest(msgspec.Struct, frozen=True):
 class ChangedAnswer(msgspec.Struct, frozen=True):
     """The change is durable on `copies` computers. `warnings` say what should be done now."""
 
-    copies: int
+    copies: int = msgspec.field(name="durable_nodes")
     warnings: tuple[str, ...] = ()
 
 
 class AuditLine(msgspec.Struct, frozen=True):
     """Something that was done, by the word and the clock of `computer`.
 
-    `kind` is founded, joined, role_changed, removed, left, retired, revoked, pass_given, pass_revoked, exec or keys_given.
+    `kind` is group_created, joined, role_changed, member_removed, left, node_removed, invite_revoked,
+    token_created, token_revoked, exec or secret_keys_shared.
     """
 
     at_s: float
     kind: str
     text: str
-    computer: str
+    computer: str = msgspec.field(name="node")
 
 
 class PassRequest(msgspec.Struct, frozen=True):
@@ -722,7 +728,7 @@ class PassRequest(msgspec.Struct, frozen=True):
 
     name: str
     services: tuple[str, ...] = ()
-    lasts_s: float = 90 * 24 * 3600.0
+    lasts_s: float = msgspec.field(default=90 * 24 * 3600.0, name="ttl_s")
 
 
 class PassReport(msgspec.Struct, frozen=True):
@@ -732,14 +738,14 @@ class PassReport(msgspec.Struct, frozen=True):
     name: str
     member: str
     services: tuple[str, ...]
-    expires_s: float
-    fate: str
+    expires_s: float = msgspec.field(name="expires_at_s")
+    fate: str = msgspec.field(name="status")
 
 
 class PassAnswer(msgspec.Struct, frozen=True):
     """A new pass; its password is told only here. `link` for browsers and `addresses` of services are empty unless this computer is a gateway in a home network."""
 
-    given: PassReport
+    given: PassReport = msgspec.field(name="token")
     password: str
     link: str
     addresses: dict[str, str]
@@ -749,7 +755,7 @@ class PassRevokedAnswer(msgspec.Struct, frozen=True):
     """Whose pass was revoked, and on how many computers that is kept already."""
 
     name: str
-    copies: int
+    copies: int = msgspec.field(name="durable_nodes")
 
 
 class TicketReport(msgspec.Struct, frozen=True):
@@ -757,7 +763,7 @@ class TicketReport(msgspec.Struct, frozen=True):
 
     id: str
     inviter: str
-    computer: str
+    computer: str = msgspec.field(name="node")
     """Where it was made."""
     role: str
     """What who joins with it becomes; empty for further computers."""
@@ -765,8 +771,8 @@ class TicketReport(msgspec.Struct, frozen=True):
     """Whose further computers it admits; empty when it is for persons."""
     uses: int
     used_by: tuple[str, ...]
-    expires_s: float
-    fate: str
+    expires_s: float = msgspec.field(name="expires_at_s")
+    fate: str = msgspec.field(name="status")
     mine: bool
 
 
@@ -775,7 +781,7 @@ class FormerMemberReport(msgspec.Struct, frozen=True):
 
     id: str
     name: str
-    what: str
+    what: str = msgspec.field(name="status")
     text: str
     at_s: float
 
@@ -796,8 +802,8 @@ class SendAnswer(msgspec.Struct, frozen=True):
     """The message is durable on `copies` nodes; `computers` of its recipients can read it."""
 
     message: str
-    computers: int
-    copies: int
+    computers: int = msgspec.field(name="recipient_nodes")
+    copies: int = msgspec.field(name="durable_nodes")
 
 
 class MessageReport(msgspec.Struct, frozen=True):
@@ -806,9 +812,9 @@ class MessageReport(msgspec.Struct, frozen=True):
     """
 
     id: str
-    place: int
+    place: int = msgspec.field(name="cursor")
     sender: str
-    computer: str
+    computer: str = msgspec.field(name="node")
     to: tuple[str, ...]
     at_s: float
     text: str
@@ -832,8 +838,8 @@ class MessagesReport(msgspec.Struct, frozen=True):
     """Messages in order. `place` is where to go on; `last` tells that there are no more now."""
 
     messages: tuple[MessageReport, ...]
-    place: int
-    last: bool
+    place: int = msgspec.field(name="cursor")
+    last: bool = msgspec.field(name="at_end")
 
 
 class MarkReadRequest(msgspec.Struct, frozen=True):
@@ -859,23 +865,23 @@ class PublishAnswer(msgspec.Struct, frozen=True):
     """The event is durable on `copies` nodes."""
 
     event: str
-    copies: int
+    copies: int = msgspec.field(name="durable_nodes")
 
 
 class EventReport(msgspec.Struct, frozen=True):
     """One event. An application's has `data`; the group's (topic `group`) has `kind`, `text` and whom it concerns."""
 
     id: str
-    place: int
+    place: int = msgspec.field(name="cursor")
     topic: str
     at_s: float
     member: str
-    computer: str
+    computer: str = msgspec.field(name="node")
     data: Any = None
     kind: str = ""
     text: str = ""
     service: str = ""
-    about_computer: str = ""
+    about_computer: str = msgspec.field(default="", name="about_node")
     about_member: str = ""
 
 
@@ -896,21 +902,21 @@ class EventsReport(msgspec.Struct, frozen=True):
     """Events in order. `place` is where to go on; `last` tells that there are no more now."""
 
     events: tuple[EventReport, ...]
-    place: int
-    last: bool
+    place: int = msgspec.field(name="cursor")
+    last: bool = msgspec.field(name="at_end")
 
 
 class TakenRequest(msgspec.Struct, frozen=True):
     """The subscriber has taken all events up to this place."""
 
-    place: int
+    place: int = msgspec.field(name="cursor")
 
 
 class SubscriberReport(msgspec.Struct, frozen=True):
     """A subscriber of this computer, and up to which place it has taken the events."""
 
     name: str
-    place: int
+    place: int = msgspec.field(name="cursor")
 
 
 class PresenceReport(msgspec.Struct, frozen=True):
@@ -921,12 +927,12 @@ class PresenceReport(msgspec.Struct, frozen=True):
 
     member: str
     role: str
-    here: bool
+    here: bool = msgspec.field(name="online")
     me: bool
     since_s: float
-    seen_s: float
-    computers: tuple[str, ...]
-    computers_away: tuple[str, ...]
+    seen_s: float = msgspec.field(name="last_seen_s")
+    computers: tuple[str, ...] = msgspec.field(name="online_nodes")
+    computers_away: tuple[str, ...] = msgspec.field(name="offline_nodes")
     cpus: float
     memory_bytes: int
     disk_bytes: int
@@ -945,9 +951,9 @@ class EnvironmentReport(msgspec.Struct, frozen=True):
 
     kind: str
     command: tuple[str, ...]
-    given: bool
+    given: bool = msgspec.field(name="contributed")
     attached: bool
-    problem: str
+    problem: str = msgspec.field(name="error")
     replicas: int
     version: str
     isolation: str
@@ -955,8 +961,8 @@ class EnvironmentReport(msgspec.Struct, frozen=True):
     capabilities: tuple[str, ...]
     needs_consent: str
     not_contained: tuple[str, ...] = ()
-    secrets_kept: str = ""
-    refuses_strangers: bool = False
+    secrets_kept: str = msgspec.field(default="", name="secrets_on_disk")
+    refuses_strangers: bool = msgspec.field(default=False, name="refuses_untrusted")
 
 
 class AttachRequest(msgspec.Struct, frozen=True):
@@ -982,8 +988,8 @@ class PutRequest(msgspec.Struct, frozen=True):
 
     path: str
     name: str = ""
-    sealed: bool = False
-    sealed_for: tuple[str, ...] = ()
+    sealed: bool = msgspec.field(default=False, name="encrypted")
+    sealed_for: tuple[str, ...] = msgspec.field(default=(), name="encrypted_for")
     replace: bool = False
     expected: str | None = None
     transfer: str = ""
@@ -997,11 +1003,11 @@ class PutAnswer(msgspec.Struct, frozen=True):
     object: str
     size_bytes: int
     copies: int
-    wanted: int
+    wanted: int = msgspec.field(name="desired_copies")
     reasons: tuple[str, ...] = ()
     name: str = ""
     files: int = 0
-    records: int = 0
+    records: int = msgspec.field(default=0, name="durable_nodes")
 
 
 class GetRequest(msgspec.Struct, frozen=True):
@@ -1022,9 +1028,9 @@ class GetAnswer(msgspec.Struct, frozen=True):
     target: str
     size_bytes: int
     files: int
-    folder: bool
+    folder: bool = msgspec.field(name="is_directory")
     owner: str
-    written_s: float
+    written_s: float = msgspec.field(name="written_at_s")
 
 
 class ListRequest(msgspec.Struct, frozen=True):
@@ -1044,13 +1050,13 @@ class ObjectReport(msgspec.Struct, frozen=True):
     object: str
     size_bytes: int
     files: int
-    folder: bool
+    folder: bool = msgspec.field(name="is_directory")
     owner: str
-    written_s: float
+    written_s: float = msgspec.field(name="written_at_s")
     copies: int
-    wanted: int
-    sealed: bool = False
-    sealed_for: tuple[str, ...] = ()
+    wanted: int = msgspec.field(name="desired_copies")
+    sealed: bool = msgspec.field(default=False, name="encrypted")
+    sealed_for: tuple[str, ...] = msgspec.field(default=(), name="encrypted_for")
     readable: bool = True
     conflicts: int = 0
 
@@ -1064,15 +1070,15 @@ class VersionsRequest(msgspec.Struct, frozen=True):
 class VersionReport(msgspec.Struct, frozen=True):
     """One version of a name. `standing`: current, conflict or earlier. An empty `object` means that it was removed."""
 
-    standing: str
+    standing: str = msgspec.field(name="status")
     object: str
     owner: str
-    computer: str
-    written_s: float
+    computer: str = msgspec.field(name="node")
+    written_s: float = msgspec.field(name="written_at_s")
     size_bytes: int = 0
     files: int = 0
-    folder: bool = False
-    sealed: bool = False
+    folder: bool = msgspec.field(default=False, name="is_directory")
+    sealed: bool = msgspec.field(default=False, name="encrypted")
     readable: bool = True
     copies: int = 0
 
@@ -1089,7 +1095,7 @@ class NamedAnswer(msgspec.Struct, frozen=True):
     """What the name leads to is durable on `records` computers."""
 
     name: str
-    records: int
+    records: int = msgspec.field(name="durable_nodes")
 
 
 class ShareRequest(msgspec.Struct, frozen=True):
@@ -1110,7 +1116,7 @@ class CheckAnswer(msgspec.Struct, frozen=True):
 
     chunks: int
     size_bytes: int
-    damaged: int
+    damaged: int = msgspec.field(name="corrupt_chunks")
 
 
 class TransferReport(msgspec.Struct, frozen=True):
@@ -1125,7 +1131,7 @@ class TransferReport(msgspec.Struct, frozen=True):
     done_bytes: int
     total_bytes: int
     copies: int = 0
-    wanted: int = 0
+    wanted: int = msgspec.field(default=0, name="desired_copies")
 
 
 # -- secrets of services. No answer ever has a value
@@ -1157,7 +1163,7 @@ class SecretReport(msgspec.Struct, frozen=True):
 
     name: str
     is_set: bool
-    needed: bool
+    needed: bool = msgspec.field(name="required")
     set_at_s: float = 0.0
     set_by: str = ""
-    computers: tuple[str, ...] = ()
+    computers: tuple[str, ...] = msgspec.field(default=(), name="nodes")

@@ -278,7 +278,7 @@ class ContainerDriver:
             network_modes=("isolated",),
             limits_enforced=self._abilities.limits,
             capabilities=("prepare", "recover", "logs", "stats", "signal", "secrets", "check_command", "exec")
-            + (("follow",) if self._abilities.is_podman else ()),
+            + (("capture",) if self._abilities.is_podman else ()),
             not_contained=bombs(self._abilities.limits),
             secrets_kept=SECRETS_KEPT,
         )

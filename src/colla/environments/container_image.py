@@ -136,7 +136,7 @@ class Image(msgspec.Struct, frozen=True):
             while block := content.read(READ_BYTES):
                 hasher.update(block)
         if hasher.hexdigest() != name.rpartition("/")[2]:
-            raise fault("image_damaged", f"The file {name} of the image is not what its name says.")
+            raise fault("image_corrupt", f"The file {name} of the image is not what its name says.")
 
 
 def read_image(folder: Path) -> Image:

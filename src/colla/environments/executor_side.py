@@ -54,6 +54,7 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import Identity, RuntimeFolder, kill, until_ended
 from colla.model.ids import ReplicaId
+from colla.model.public_json import encode_public
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
 CALL_TIMEOUT_S: Final = 30.0
@@ -272,7 +273,7 @@ class EnvironmentClient:
     ) -> AnswerType:
         call = CALLS[name]
         session = self._open_session()
-        data = None if body is None else msgspec.json.encode(body)
+        data = None if body is None else encode_public(body)
         try:
             async with asyncio.timeout(timeout_s) as bound:
                 self._bounds[id(bound)] = bound
@@ -290,7 +291,7 @@ class EnvironmentClient:
             return msgspec.json.decode(raw, type=answer)
         except msgspec.DecodeError as error:
             raise EnvironmentFault(
-                "answer_malformed", f"The environment {self._kind} answers nonsense: {error}."
+                "response_malformed", f"The environment {self._kind} answers nonsense: {error}."
             ) from error
 
     async def _call(
@@ -324,7 +325,7 @@ class EnvironmentClient:
     ) -> AsyncIterator[LineType]:
         call = CALLS[name]
         session = self._open_session()
-        data = None if body is None else msgspec.json.encode(body)
+        data = None if body is None else encode_public(body)
         timeout = aiohttp.ClientTimeout(sock_read=STREAM_SILENCE_S)
         path = call.path.replace("{replica}", replica)
         try:
@@ -342,7 +343,7 @@ class EnvironmentClient:
                     del self._streams[id(response)]
         except msgspec.DecodeError as error:
             raise EnvironmentFault(
-                "answer_malformed", f"The environment {self._kind} says nonsense: {error}."
+                "response_malformed", f"The environment {self._kind} says nonsense: {error}."
             ) from error
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise _Gone(f"{name}: {error!r}") from error
@@ -411,7 +412,7 @@ class EnvironmentClient:
     async def delete(self, replica_id: ReplicaId, *, data: bool = False) -> None:
         """Kill what runs of it and forget it, with `data` also what is in the folders that outlive it; no fault if it is not known."""
         try:
-            await self._call("delete", Nothing, replica=replica_id.hex(), query={"data": str(int(data))})
+            await self._call("delete", Nothing, replica=replica_id.hex(), query={"purge": str(int(data))})
         except EnvironmentFault as error:
             if error.code != "replica_unknown":
                 raise
@@ -439,7 +440,7 @@ class EnvironmentClient:
 
     async def follow(self, replica_id: ReplicaId) -> str:
         """The socket of its follower. Raises `EnvironmentFault`: `not_running` once it has ended."""
-        return (await self._call("follow", Following, replica=replica_id.hex())).socket
+        return (await self._call("capture", Following, replica=replica_id.hex())).socket
 
     async def stats(self, replica_id: ReplicaId) -> ReplicaStats:
         """What it uses now."""

@@ -54,7 +54,7 @@ class ServiceLocation(Wire, frozen=True, kw_only=True):
 class OwnName(Wire, frozen=True, kw_only=True):
     """One of the service's own names, and the object that it leads to."""
 
-    name: str
+    name: str = msgspec.field(name="key")
     object: str
     size_bytes: int
     written_at: float
@@ -63,16 +63,16 @@ class OwnName(Wire, frozen=True, kw_only=True):
 class OwnNames(Wire, frozen=True, kw_only=True):
     """Names in their order. `more`: there are others; ask again with `start_after`, the last one's name."""
 
-    names: tuple[OwnName, ...]
+    names: tuple[OwnName, ...] = msgspec.field(name="keys")
     more: bool = False
 
 
 class Kept(Wire, frozen=True, kw_only=True):
     """The name leads to this object, known durably to so many computers (`records`); empty: it leads nowhere."""
 
-    name: str
+    name: str = msgspec.field(name="key")
     object: str
-    records: int
+    records: int = msgspec.field(name="durable_nodes")
 
 
 class Publication(Wire, frozen=True, kw_only=True):
@@ -86,17 +86,17 @@ class Published(Wire, frozen=True, kw_only=True):
     """The event is durable on `copies` computers."""
 
     event: str
-    copies: int
+    copies: int = msgspec.field(name="durable_nodes")
 
 
 def _group_calls() -> dict[str, Call]:
-    name = "/v1/group/names/{name}"
+    name = "/v1/group/keys/{key}"
     calls = (
         Call(name="group_self", method="GET", path="/v1/group/self", answer=GroupSelf, summary="Who asks"),
         Call(name="group_report", method="POST", path="/v1/group/report", body=Report, answer=Nothing, summary="Tell people on this computer something (a notice)"),
         Call(name="group_log", method="POST", path="/v1/group/log", body=Report, answer=Nothing, summary="A line for the log of this computer's node"),
         Call(name="group_locate", method="GET", path="/v1/group/services/{name}", answer=ServiceLocation, summary="Where a service is now"),
-        Call(name="group_names", method="GET", path="/v1/group/names", query=("prefix", "start_after"), answer=OwnNames, summary="The service's own names that begin so, from the one that follows `start_after`"),
+        Call(name="group_names", method="GET", path="/v1/group/keys", query=("prefix", "start_after"), answer=OwnNames, summary="The service's own names that begin so, from the one that follows `start_after`"),
         Call(name="group_read", method="GET", path=name, answer=msgspec.Raw, summary="The content of a name, with its object as ETag"),
         Call(name="group_write", method="PUT", path=name, body=msgspec.Raw, answer=Kept, summary="Let a name lead to this content; with If-Match or If-None-Match only if it is still as expected"),
         Call(name="group_remove", method="DELETE", path=name, answer=Kept, summary="Let a name lead nowhere; If-Match as above"),

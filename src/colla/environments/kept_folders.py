@@ -64,7 +64,9 @@ class KeptFolders:
         for folder in (Path("/", top) for top in self.tops if top not in SHOWN_AS):
             if any(folder.is_relative_to(other) or other.is_relative_to(folder) for other in taken):
                 hint = "Let the program write elsewhere, as to /data, and keep that."
-                raise fault("folder_not_ours", f"{folder} belongs to the computer, not to the program.", hint)
+                raise fault(
+                    "directory_not_owned", f"{folder} belongs to the computer, not to the program.", hint
+                )
 
     def seen(self, place: str) -> str:
         """As the program finds it."""

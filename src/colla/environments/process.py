@@ -632,7 +632,7 @@ class ProcessDriver:
                 "check_command",
                 "secrets",
                 "exec",
-                *(("freeze", "follow") if sys.platform == "linux" else ()),
+                *(("freeze", "capture") if sys.platform == "linux" else ()),
             ),
             needs_consent="" if found else f"programs would run without a sandbox, since {why_not}",
             not_contained=not_contained(found, limits),

@@ -83,6 +83,7 @@ from colla.environments.runtime import (
     remove_tree,
 )
 from colla.http_head import probe
+from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
 
 # -- what a kind of environment adds --------------------------------------------------------------------------
@@ -580,11 +581,11 @@ class Program:
                 )
             if spec.secrets and "secrets" not in self._driver.info.capabilities:
                 raise fault("not_supported", "This environment runs nothing that could read secrets.")
-            if spec.kept and "follow" not in self._driver.info.capabilities:
+            if spec.kept and "capture" not in self._driver.info.capabilities:
                 raise fault(
                     "not_supported",
                     f"A service of the kind {self._driver.info.kind} keeps no folders here.",
-                    "Leave out [keeps], or deploy it as a program or a container on Linux.",
+                    "Leave out [volume], or deploy it as a program or a container on Linux.",
                 )
             self._driver.check(spec, allow_unsandboxed)
             # The task goes on if the caller hangs up: a replica is started wholly or not at all.
@@ -685,7 +686,7 @@ class Program:
     async def on_delete(self, request: web.Request) -> Answer:
         name = request.match_info["replica"]
         replica = self._replica(name)
-        await replica.delete(request.query.get("data", "") in TRUE)
+        await replica.delete(request.query.get("purge", "") in TRUE)
         self._replicas.pop(name, None)
         return _json(Nothing())
 
@@ -712,7 +713,7 @@ class Program:
             raise fault("not_running", "The replica does not run.")
         return await _stream(request, _lively(running.freeze(wanted)), may_fail=True)
 
-    async def on_follow(self, request: web.Request) -> Answer:
+    async def on_capture(self, request: web.Request) -> Answer:
         replica = self._replica(request.match_info["replica"])
         if replica.running is None or not replica.record.spec.kept:
             raise fault("not_running", "The replica does not run, or keeps nothing.")
@@ -799,7 +800,7 @@ def _json(value: Wire, status: int = 200) -> web.Response:
 
 async def _body(request: web.Request, kind: type[BodyType]) -> BodyType:
     try:
-        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+        return decode_public(await request.read() or b"{}", kind)
     except msgspec.DecodeError as error:
         raise fault("body_malformed", f"The body is no {kind.__name__}: {error}.") from None
 
@@ -873,7 +874,7 @@ async def _faults_as_problems(
         )
     except OSError as error:
         return _json(
-            Problem(code="computer_failed", message=f"The computer failed: {error}.", retryable=True), 503
+            Problem(code="system_error", message=f"The computer failed: {error}.", retryable=True), 503
         )
 
 

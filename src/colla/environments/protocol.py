@@ -15,7 +15,7 @@ Rules that every environment keeps:
 - one program per runtime folder: it writes its handshake into `program.json` there before it prints it, takes it away
   when it ends, and a second program that finds a living one ends by itself with an error.
 
-Versions: an environment serves each version that it speaks under a prefix of its own (`/v2`) and lists them in
+Versions: an environment serves each version that it speaks under a prefix of its own (`/v3`) and lists them in
 `EnvironmentInfo.protocol_versions`. Two calls are the same in all versions, so that any two programs can part: `/v1/info` and
 `/v1/shut-down`. Within a version, fields and calls are only added; what is optional to serve is a capability.
 
@@ -28,11 +28,13 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, parse_hex
+from colla.model.public_json import public_names
 from colla.model.service import LimitName, Specification
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 BODY_BYTES_MAX: Final = 1 << 20
 """Longest JSON body of a request or an answer."""
 LINE_BYTES_MAX: Final = 256 << 10
@@ -48,7 +50,7 @@ CAPABILITIES: Final[dict[str, str]] = {
     "exec": "a command can be run beside a replica's program, as isolated as that",
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program can be held still for a moment, with all that it has started",
-    "follow": "what a replica's program keeps is laid before it starts and followed while it runs",
+    "capture": "what a replica's program keeps is laid before it starts and followed while it runs",
     "secrets": "variables that are secret reach a replica's program, no log or command line, and no file of the environment",
 }
 """What an environment may claim; an agent asks only for what is claimed. Names of one's own begin with `x-`."""
@@ -131,6 +133,7 @@ class Handshake(Wire, frozen=True, kw_only=True):
     pid: int
 
 
+@public_names(legacy_names.WORKLOAD_API_FIELDS)
 class GroupAccess(Wire, frozen=True, kw_only=True):
     """Where a replica, or its environment for it, asks the group (`group`): a Unix socket of the agent, and the token
     that says which replica asks. It holds across restarts of the agent; between them nobody answers.
@@ -143,6 +146,7 @@ class GroupAccess(Wire, frozen=True, kw_only=True):
     blank, and where it leads."""
 
 
+@public_names(legacy_names.REPLICA_SPEC_FIELDS)
 class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     """Everything that an environment needs to run one replica."""
 
@@ -162,8 +166,8 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     `COLLA_USES_NAME`, and an HTTP proxy to the Internet, told in `HTTPS_PROXY` and `HTTP_PROXY`."""
     kept: str = ""
     """Absolute path of the folder in which the environment has what the specification `keeps`: the same for each replica of the service
-    on this computer, of which one runs at a time. The caller never looks into it, but speaks to the follower (call `follow`), and the
-    program starts only once it has. `COLLA_DATA` tells it where the first of its folders is. Capability `follow`."""
+    on this computer, of which one runs at a time. The caller never looks into it, but speaks to the follower (call `capture`), and the
+    program starts only once it has. `COLLA_DATA` tells it where the first of its folders is. Capability `capture`."""
     labels: dict[str, str] = {}
     """Whatever the caller wants to know again of it; the environment gives it back and understands nothing of it."""
 
@@ -229,8 +233,8 @@ class PrepareProgress(Wire, frozen=True, kw_only=True):
     done: bool = False
     files: int = 0
     size_bytes: int = 0
-    problem: Problem | None = None
-    doing: str = ""
+    problem: Problem | None = msgspec.field(default=None, name="error")
+    doing: str = msgspec.field(default="", name="activity")
     """What takes its time, in words; empty where the numbers say it."""
 
 
@@ -252,7 +256,7 @@ class ExecRequest(Wire, frozen=True, kw_only=True):
 
     command: tuple[str, ...]
     timeout_s: float = 60.0
-    program: str = ""
+    program: str = msgspec.field(default="", name="container")
     """In which container of a household; else in the one to which its endpoint leads."""
 
 
@@ -260,19 +264,19 @@ class ExecOutput(Wire, frozen=True, kw_only=True):
     """A piece of what a command wrote, stdout and stderr as they came; the last one has the `code` (below 0: a signal)."""
 
     text: str = ""
-    code: int | None = None
+    code: int | None = msgspec.field(default=None, name="exit_code")
 
 
 class FreezeRequest(Wire, frozen=True, kw_only=True):
     """Hold the program still, with all that it has started, for a second at most. Who hangs up lets it go on."""
 
-    for_s: float = 1.0
+    for_s: float = msgspec.field(default=1.0, name="duration_s")
 
 
 class Frozen(Wire, frozen=True, kw_only=True):
     """Nothing moves any more; or, once the time is over, everything does again."""
 
-    still: bool
+    still: bool = msgspec.field(name="frozen")
 
 
 class Following(Wire, frozen=True, kw_only=True):
@@ -300,7 +304,7 @@ class ReplicaStatus(OfReplica, frozen=True, kw_only=True):
     endpoint: Endpoint
     started_at: float
     ready_at: float | None = None
-    unhealthy_because: str = ""
+    unhealthy_because: str = msgspec.field(default="", name="unhealthy_reason")
     limits_enforced: tuple[LimitName, ...] = ()
     """Those limits of the specification that really hold for this replica."""
     exit: Exit | None = None
@@ -320,7 +324,7 @@ class ReplicaStats(OfReplica, frozen=True, kw_only=True):
     cpu_seconds: float | None = None
     memory_bytes: int | None = None
     processes: int | None = None
-    unkept: tuple[str, ...] = ()
+    unkept: tuple[str, ...] = msgspec.field(default=(), name="unpersisted_files")
     """A few files that it has written as if they should last, and that end with it; as its program names them."""
 
 
@@ -353,7 +357,7 @@ class EnvironmentInfo(Wire, frozen=True, kw_only=True):
     """Why the owner has to agree before it runs anything, in a sentence; empty when it is sandboxed."""
     not_contained: tuple[str, ...] | None = None
     """Those of `THREATS` that it does not keep a program from on this computer; None where it does not say."""
-    secrets_kept: str = ""
+    secrets_kept: str = msgspec.field(default="", name="secrets_on_disk")
     """Who else, and where, writes the secrets of a replica to a disk, in a sentence; empty where nobody does."""
 
     @property
@@ -396,10 +400,10 @@ class ReplicaUnhealthy(Occurrence, frozen=True, kw_only=True, tag="unhealthy"):
     message: str
 
 
-class ReplicaWroteUnkept(Occurrence, frozen=True, kw_only=True, tag="unkept"):
+class ReplicaWroteUnkept(Occurrence, frozen=True, kw_only=True, tag="unpersisted_write"):
     """Its program seems to keep something where that ends with the replica. Told once, if at all."""
 
-    folder: str
+    folder: str = msgspec.field(name="directory")
     """`~`, a folder in that, or `/tmp`."""
 
 
@@ -434,25 +438,25 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _calls() -> dict[str, Call]:
-    one = "/v2/replicas/{replica}"
+    one = "/v3/replicas/{replica}"
     calls = (
         Call(name="info", method="GET", path="/v1/info", answer=EnvironmentInfo, summary="What this environment is and can"),
-        Call(name="health", method="GET", path="/v2/health", answer=Health, summary="Whether the environment works"),
-        Call(name="prepare", method="POST", path="/v2/prepare", body=PrepareRequest, answer=PrepareProgress, streams=True, capability="prepare", summary="Make an artifact ready; idempotent"),
-        Call(name="start", method="POST", path="/v2/replicas", body=StartRequest, answer=StartedReplica, summary="Start a replica; idempotent by its id"),
-        Call(name="recover", method="POST", path="/v2/recover", body=RecoverRequest, answer=StartedReplica, summary="Find a replica again by its handle"),
-        Call(name="list", method="GET", path="/v2/replicas", answer=ReplicaList, summary="All replicas, ended ones included"),
+        Call(name="health", method="GET", path="/v3/health", answer=Health, summary="Whether the environment works"),
+        Call(name="prepare", method="POST", path="/v3/prepare", body=PrepareRequest, answer=PrepareProgress, streams=True, capability="prepare", summary="Make an artifact ready; idempotent"),
+        Call(name="start", method="POST", path="/v3/replicas", body=StartRequest, answer=StartedReplica, summary="Start a replica; idempotent by its id"),
+        Call(name="recover", method="POST", path="/v3/recover", body=RecoverRequest, answer=StartedReplica, summary="Find a replica again by its handle"),
+        Call(name="list", method="GET", path="/v3/replicas", answer=ReplicaList, summary="All replicas, ended ones included"),
         Call(name="inspect", method="GET", path=one, answer=ReplicaStatus, summary="One replica"),
         Call(name="stop", method="POST", path=f"{one}/stop", body=StopRequest, answer=ReplicaStatus, summary="Signal, grace, then the whole tree is killed; answers when it ended"),
         Call(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), answer=ReplicaStatus, summary="Answers when the replica ended or the time is over"),
-        Call(name="delete", method="DELETE", path=one, query=("data",), answer=Nothing, summary="Kill what runs and forget the replica, its logs included; with `data` also the folder `kept`"),
+        Call(name="delete", method="DELETE", path=one, query=("purge",), answer=Nothing, summary="Kill what runs and forget the replica, its logs included; with `purge` also the directory `volume_dir`"),
         Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to the program, nothing more"),
         Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside the program; its output as it comes"),
         Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Hold the program still until the caller hangs up"),
-        Call(name="follow", method="GET", path=f"{one}/follow", answer=Following, capability="follow", summary="Where the follower of what it keeps listens"),
+        Call(name="capture", method="GET", path=f"{one}/capture", answer=Following, capability="capture", summary="Where the follower of what it keeps listens"),
         Call(name="stats", method="GET", path=f"{one}/stats", answer=ReplicaStats, capability="stats", summary="What a replica uses"),
         Call(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), answer=LogLine, streams=True, capability="logs", summary="Lines that the program wrote, after number `after`"),
-        Call(name="events", method="GET", path="/v2/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="What happened after event `after` of `instance` (all, if that is another one), then what happens"),
+        Call(name="events", method="GET", path="/v3/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="What happened after event `after` of `instance` (all, if that is another one), then what happens"),
         Call(name="shut_down", method="POST", path="/v1/shut-down", body=StopRequest, answer=Nothing, summary="Stop every replica, then the program"),
     )  # fmt: skip
     return {call.name: call for call in calls}

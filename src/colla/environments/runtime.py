@@ -83,7 +83,7 @@ def private_folder(path: Path) -> Path:
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
         raise EnvironmentFault(
-            "folder_not_ours", f"{path} belongs to somebody else", "Choose another folder."
+            "directory_not_owned", f"{path} belongs to somebody else", "Choose another folder."
         )
     path.chmod(0o700)
     return path

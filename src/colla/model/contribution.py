@@ -9,8 +9,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
+from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
 STRANGER_PROCESSES_MAX = 1024
@@ -35,6 +37,7 @@ class AgentKind(enum.StrEnum):
 ALL_AGENTS: tuple[AgentKind, ...] = tuple(AgentKind)
 
 
+@public_names(legacy_names.CONTRIBUTION_FIELDS)
 class Contribution(msgspec.Struct, frozen=True):
     """What one node offers. The default gives nothing but the member's own door to the group.
 

@@ -388,9 +388,9 @@ class FolderBuilder:
         return []
 
     def finish(self) -> tuple[list[Piece], Built]:
-        """The last chunk, if there is one, and the object. Raises `BadPath`, `CollaError` (`folder_empty`)."""
+        """The last chunk, if there is one, and the object. Raises `BadPath`, `CollaError` (`directory_empty`)."""
         if not self._all_entries:
-            raise CollaError("folder_empty", "The folder has no files.", "Put at least one file into it.")
+            raise CollaError("directory_empty", "The folder has no files.", "Put at least one file into it.")
         check_entries(self._all_entries)
         last = self._cut_rest()
         self._close_part()

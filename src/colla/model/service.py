@@ -13,8 +13,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
+from colla.model.public_json import public_names
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The name of a kind of execution environments."""
@@ -50,6 +52,7 @@ _Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
+@public_names(legacy_names.HEALTHCHECK_FIELDS)
 class HealthCheck(msgspec.Struct, frozen=True):
     """How it is seen that a replica serves, at first within its start period and then at intervals, by one of three ways.
 
@@ -89,6 +92,7 @@ class Limits(msgspec.Struct, frozen=True):
         )
 
 
+@public_names(legacy_names.VOLUME_FIELDS)
 class Keeps(msgspec.Struct, frozen=True):
     """What a service keeps beyond the life of its replicas."""
 
@@ -149,6 +153,7 @@ _Port = Annotated[int, Meta(ge=1, le=65535)]
 Condition = Literal["started", "healthy", "completed"]
 
 
+@public_names(legacy_names.MOUNT_FIELDS)
 class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a container finds at the absolute path `target`, instead of what its image has there."""
 
@@ -173,6 +178,7 @@ class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of a tmpfs; 0: as much as the container's memory allows."""
 
 
+@public_names(legacy_names.CONTAINER_FIELDS)
 class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     """One container of a household. What is left out is as its image says.
 
@@ -227,6 +233,7 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     """Only those of its own network: `net.…`."""
 
 
+@public_names(legacy_names.PORT_FIELDS)
 class Port(msgspec.Struct, frozen=True, omit_defaults=True):
     """A way into a household."""
 
@@ -248,6 +255,7 @@ def with_secrets(text: str, secrets: Mapping[str, str]) -> str:
     return SECRET_MARK.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
 
 
+@public_names(legacy_names.SPECIFICATION_FIELDS)
 class Specification(msgspec.Struct, frozen=True):
     """What a service is, as people say it: the same in the API, in the group's records and for its environment."""
 

@@ -59,13 +59,13 @@ class Installing:
         self._doing: dict[str, str] = {}
 
     async def answer(self, method: str, parts: list[str], raw: bytes) -> object:
-        """What is asked below `shelf/`. Raises `CollaError`."""
+        """What is asked below `app-catalog/`. Raises `CollaError`."""
         match method, parts:
-            case "GET", ["doing"]:
+            case "GET", ["progress"]:
                 return dict(self._doing)
             case "GET", ["apps"]:
                 return [replace(one, compose="") for one in await asyncio.to_thread(self._shelf.apps)]
-            case "POST", ["catalogues"]:
+            case "POST", ["sources"]:
                 source = msgspec.json.decode(raw, type=str)
                 if not is_address(source):
                     raise CollaError(
@@ -86,7 +86,7 @@ class Installing:
                 raise CollaError("not_found", "The page cannot ask for this.")
 
     async def install(self, path: Path, known: Circumstances, *, replacing: bool) -> Installed:
-        """Deploy a Compose file under the name that is said. Raises `CollaError`: `name_taken`, `busy`, `no_room`, and as the reader."""
+        """Deploy a Compose file under the name that is said. Raises `CollaError`: `name_taken`, `busy`, `no_capacity`, and as the reader."""
         name = known.said.name or ""
         if name in self._doing or len(self._doing) >= AT_ONCE_MAX:
             raise CollaError(

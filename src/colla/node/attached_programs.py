@@ -126,7 +126,7 @@ class AttachedPrograms:
             raise CollaError("kind_taken", f"An environment {kind} is attached already.", hint)
         if len(programs) >= PROGRAMS_MAX:
             raise CollaError(
-                "too_many_programs", f"{PROGRAMS_MAX} programs are attached, no more are possible."
+                "too_many_environments", f"{PROGRAMS_MAX} programs are attached, no more are possible."
             )
 
     async def _try(self, command: tuple[str, ...]) -> str:

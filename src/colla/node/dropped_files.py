@@ -198,12 +198,12 @@ def recognise(folder: Path, name: str = "") -> DeployPlan:
         if not plan.from_recipe:
             return plan
     except CollaError as error:
-        if error.code != "not_recognised":
+        if error.code != "not_recognized":
             raise
     here = {path.name for path in root.iterdir()}
     if here & {"Dockerfile", "Containerfile", *COMPOSE_NAMES}:
         text = "This is built first, which the page cannot do."
-        raise CollaError("not_recognised", text, "`colla deploy` takes a Compose file, or the built image.")
+        raise CollaError("not_recognized", text, "`colla deploy` takes a Compose file, or the built image.")
     built = next((root / each for each in BUILT_FOLDERS if (root / each / "index.html").is_file()), None)
     if built is not None:
         return plan_deploy(built, Said(name=said.name or name_like(root.name)))

@@ -288,7 +288,7 @@ class Files:
     # -- putting --------------------------------------------------------------------------------------------
 
     async def put(self, order: PutOrder) -> PutDone:
-        """Store, copy and name. Raises `CollaError`: as `ObjectStore.put`, `Names.name`, and `no_room`."""
+        """Store, copy and name. Raises `CollaError`: as `ObjectStore.put`, `Names.name`, and `no_capacity`."""
         if order.name:
             self._core().names.check(order.name, self._me(), order.expected, replace=order.replace)
         if (service := service_of(order.name)) is not None:
@@ -482,7 +482,7 @@ class Files:
                 "not_allowed", f"{name!r} is a service's own.", "Get it, and put it under another name."
             )
         if named.sealing is None:
-            raise CollaError("not_sealed", f"{name!r} is not sealed: every member can get it.")
+            raise CollaError("not_encrypted", f"{name!r} is not sealed: every member can get it.")
         key = self._content_key(name, version)
         to: tuple[MemberId, ...] | None = None
         if members and not named.sealing.to_group:
@@ -545,10 +545,10 @@ class Files:
 
 
 def no_room(placed: ObjectPlaced) -> CollaError:
-    """Nobody keeps a copy (`no_room`)."""
+    """Nobody keeps a copy (`no_capacity`)."""
     why = "; ".join(dict.fromkeys(placed.reasons)) or "no computer that is here keeps objects"
     return CollaError(
-        "no_room",
+        "no_capacity",
         f"Nobody in the group could keep it: {why}.",
         "Let a computer give more of its disk: `colla contribute --disk`.",
     )

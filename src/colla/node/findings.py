@@ -62,7 +62,7 @@ class Damages:
         """The store put a piece aside."""
         self._pieces.append(damage)
         text = f"The piece {short(damage.chunk)} on this disk is damaged ({damage.why}); `colla doctor` tells more."
-        self._notify(Notice("piece_damaged", text))
+        self._notify(Notice("chunk_corrupt", text))
 
     async def verify_served(self, replicas: Replicas) -> int:
         """Read what replicas run from; how many of these copies were damaged."""
@@ -70,7 +70,7 @@ class Damages:
         for object_id in damaged:
             self._served.append(object_id)
             text = f"Files of the object {short(object_id)} changed on this disk: replicas that ran from them start anew."
-            self._notify(Notice("served_damaged", text))
+            self._notify(Notice("replica_files_corrupt", text))
         return len(damaged)
 
     async def keep_verifying(self, replicas: Replicas) -> None:

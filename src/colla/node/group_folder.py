@@ -129,7 +129,7 @@ def prepare_join(
     """
     ticket = read_ticket(ticket_text)
     if ticket.expires_s < time.time():
-        raise CollaError("ticket_expired", "The ticket has expired.", "Ask for a new one: `colla invite`.")
+        raise CollaError("invite_expired", "The ticket has expired.", "Ask for a new one: `colla invite`.")
     check_name("group", ticket.group_name)
     check_name("computer", node_name)
     if not ticket.own_computer:
@@ -176,7 +176,7 @@ def ticket_in(lines: Iterable[str]) -> str:
         try:
             read_ticket(text)
         except CollaError as error:
-            if error.code != "ticket_truncated" or not line.strip():
+            if error.code != "invite_truncated" or not line.strip():
                 raise
         else:
             break
@@ -217,7 +217,9 @@ def add_founding(
                 "`colla connect` to one of them.",
             )
         replace_file(path, msgspec.msgpack.encode(records))
-        notify(Notice("founding_mended", f"{path} was damaged, and was written anew from the database."))
+        notify(
+            Notice("founding_file_repaired", f"{path} was damaged, and was written anew from the database.")
+        )
     writes = [StoreRecord(TOPIC_MEMBERSHIP, slot_of(signed), signed) for signed in records]
     lacking = [write for write in writes if (write.topic, write.slot) not in durable.records]
     durable.apply(lacking)
@@ -346,7 +348,9 @@ def _new_folder(home: Path, name: str) -> Iterator[Path]:
         fresh = Path(tempfile.mkdtemp(prefix=CUT_OFF_PREFIX, dir=home))
     except OSError as error:
         raise CollaError(
-            "bad_home", f"{folder} cannot be made: {error.strerror}.", "Choose another folder with --home."
+            "bad_data_directory",
+            f"{folder} cannot be made: {error.strerror}.",
+            "Choose another folder with --home.",
         ) from None
     try:
         write_directory_version(fresh)

@@ -121,7 +121,7 @@ class HouseDoor:
                 await self._gateway.tend(home_ips())
             except CollaError as error:
                 if str(error) != self._complaint:
-                    self._tell(Notice("door_shut", f"Phones cannot get in here. {error}"))
+                    self._tell(Notice("listener_failed", f"Phones cannot get in here. {error}"))
                 self._complaint = str(error)
 
     async def _answer_to_name(self, ips: tuple[str, ...]) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from colla.client.home import LOG_NAME
 from colla.client.types import NoticeReport
 from colla.core.contract.effects import Notice
+from colla.model import legacy_names
 from colla.model.text import clean
 
 log = logging.getLogger("colla")
@@ -27,7 +28,7 @@ LOG_FILES_OLD = 2
 REPEATED_EVERY_S = 1.0
 NOTICES_KEPT = 512
 """Notices kept for those who begin to follow later."""
-ALARMING = ("database_corrupt", "door_shut", "founding_mended", "gateway_moved")
+ALARMING = ("database_corrupt", "listener_failed", "founding_file_repaired", "gateway_moved")
 FOLLOWER_NOTICES_MAX = 256
 """A follower that is slower than this many notices loses the oldest ones."""
 
@@ -91,7 +92,11 @@ class Notices:
         """Take a notice of the agents."""
         self.add(
             NoticeReport(
-                time.time(), notice.kind, notice.text, notice.service.hex(), node_name or notice.node.hex()
+                time.time(),
+                legacy_names.EVENT_KINDS[notice.kind],
+                notice.text,
+                notice.service.hex(),
+                node_name or notice.node.hex(),
             )
         )
 

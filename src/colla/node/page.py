@@ -26,6 +26,7 @@ from aiohttp import web
 import colla
 from colla.client import types
 from colla.model.errors import CollaError
+from colla.model.public_json import encode_public
 from colla.node.api.routes import NodeParts, Route, answered, serve
 
 if TYPE_CHECKING:
@@ -33,11 +34,11 @@ if TYPE_CHECKING:
 
 FILES: Final = Path(colla.__file__).parent / "page"
 API: Final = "/api/"
-DROPPED: Final = "dropped"
-"""`PUT /api/dropped/ID/PATH` brings one file, `POST /api/dropped/ID` deploys what came."""
-SHELF: Final = "shelf"
+DROPPED: Final = "uploads"
+"""`PUT /api/uploads/ID/PATH` brings one file, `POST /api/uploads/ID` deploys what came."""
+SHELF: Final = "app-catalog"
 """Below it: the apps of the shelf, and installing them (`node/app_installer.py`)."""
-ASKING_HEADER: Final = "X-Colla-Page"
+ASKING_HEADER: Final = "X-Colla-Dashboard"
 TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
@@ -60,32 +61,32 @@ ASKED: Final = frozenset(
     {
         "GET status",
         "GET members",
-        "GET tickets",
+        "GET invites",
         "GET events",
-        "GET notices",
+        "GET node/events",
         "GET environments",
         "GET nodes/{name}/what-if",
         "GET services/{name}/why",
         "GET services/{name}/logs",
-        "GET bin",
-        "GET services/{name}/data",
-        "POST services/{name}/data/restore",
-        "POST services/{name}/data/open",
-        "POST services/{name}/data/take-over",
-        "DELETE services/{name}/data/{state}",
+        "GET trash",
+        "GET services/{name}/volume",
+        "POST services/{name}/volume/restore",
+        "POST services/{name}/volume/clone",
+        "POST services/{name}/volume/failover",
+        "DELETE services/{name}/snapshots/{id}",
         "POST services/{name}/activate",
         "POST services/{name}/deactivate",
         "POST services/{name}/scale",
         "POST services/{name}/secrets",
         "POST services/{name}/owner",
         "DELETE services/{name}",
-        "POST invite",
-        "POST answer-line",
-        "POST page/code",
-        "DELETE tickets/{id}",
-        "GET passes",
-        "POST passes",
-        "DELETE passes/{id}",
+        "POST invites",
+        "POST connect-back",
+        "POST qr",
+        "DELETE invites/{id}",
+        "GET tokens",
+        "POST tokens",
+        "DELETE tokens/{id}",
         "POST contribute",
         "POST leave",
     }
@@ -94,7 +95,7 @@ ASKED: Final = frozenset(
 
 
 def _json(value: object) -> web.Response:
-    return web.Response(body=msgspec.json.encode(value), content_type="application/json")
+    return web.Response(body=encode_public(value), content_type="application/json")
 
 
 class Page:

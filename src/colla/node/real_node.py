@@ -470,7 +470,7 @@ class Node:
                 continue
             if room and self.core is reading and not self.runner.resting:
                 text = "This computer's disk has room again; its agents start anew."
-                self.notices.tell(Notice("disk_has_room", text))
+                self.notices.tell(Notice("disk_space_recovered", text))
                 self.asking.refuse_all(CollaError("not_ready", text, "Try again."))
                 self.data.fence_all()
                 self.runner.begin_again()

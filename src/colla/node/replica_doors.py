@@ -73,9 +73,9 @@ STATUS_OF_CODE: Final = {
     "busy": 429,
     "too_long": 413,
     "not_ready": 503,
-    "data_closed": 503,
+    "volume_unavailable": 503,
     "quota_reached": 507,
-    "no_room": 507,
+    "no_capacity": 507,
 }
 
 B = TypeVar("B", bound=Wire)
@@ -116,7 +116,7 @@ class GroupDoor:
         """Begin to listen."""
         application = web.Application(client_max_size=protocol.CONTENT_BYTES_MAX, middlewares=[self._guard])
         for call in protocol.GROUP_CALLS.values():
-            path = call.path.replace("names/{name}", "names/{name:.+}")
+            path = call.path.replace("{key}", "{key:.+}")
             application.router.add_route(call.method, path, self._handler(getattr(self, f"_{call.name}")))
         self._serving = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
         await self._serving.setup()
@@ -232,7 +232,7 @@ class GroupDoor:
     async def _group_read(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.StreamResponse:
-        name = _own(service, request.match_info["name"])
+        name = _own(service, request.match_info["key"])
         version = self._files.version(name)
         tag = {"ETag": f'"{version.object.hex()}"', "Content-Type": "application/octet-stream"}
         if request.headers.get("If-None-Match") == tag["ETag"]:
@@ -251,7 +251,7 @@ class GroupDoor:
     async def _group_write(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.Response:
-        name = _own(service, request.match_info["name"])
+        name = _own(service, request.match_info["key"])
         expected = _expected(request)
         content = await request.read()
         with tempfile.TemporaryDirectory(prefix="name-", dir=self._replicas.folder) as folder:
@@ -259,13 +259,13 @@ class GroupDoor:
             await asyncio.to_thread(path.write_bytes, content)
             order = PutOrder(path, name=name, replace=True, expected=expected)
             done = await self._files.put(order)
-        short = request.match_info["name"]
+        short = request.match_info["key"]
         return _json(protocol.Kept(name=short, object=done.stored.object.hex(), records=done.records))
 
     async def _group_remove(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.Response:
-        name = request.match_info["name"]
+        name = request.match_info["key"]
         done = await self._files.remove(_own(service, name), replace=True, expected=_expected(request))
         return _json(protocol.Kept(name=name, object="", records=done.copies))
 

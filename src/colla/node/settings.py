@@ -16,16 +16,18 @@ import msgspec
 from msgspec import Meta
 
 from colla.client.home import SETTINGS_NAME
+from colla.model import legacy_names
 from colla.model.contribution import GIVES_NOTHING, ISOLATIONS, Contribution
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
+from colla.model.public_json import from_public, public_name, to_public
 from colla.node.durable_files import replace_file
 
 NODE_KEY = "node.key"
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
-SETTINGS_VERSION = 1
+SETTINGS_VERSION = 2
 DIRECTORY_VERSION = 1
 """The version of a group's data directory: its layout, and all files in it that have no version of their own."""
 DIRECTORY_VERSION_NAME = "format-version"
@@ -61,12 +63,12 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port: _Port = DEFAULT_GATEWAY_PORT
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
-    router: bool = True
-    introducer: str = ""
-    ticket: str = ""
+    router: bool = msgspec.field(default=True, name="port_mapping")
+    introducer: str = msgspec.field(default="", name="external_relay")
+    ticket: str = msgspec.field(default="", name="join_token")
     peers: tuple[Peer, ...] = ()
     contribution: Contribution = GIVES_NOTHING
-    programs: tuple[AttachedProgram, ...] = ()
+    programs: tuple[AttachedProgram, ...] = msgspec.field(default=(), name="custom_environments")
 
 
 def read_settings(folder: Path) -> Settings:
@@ -77,8 +79,9 @@ def read_settings(folder: Path) -> Settings:
         table = msgspec.toml.decode(path.read_bytes())
         check_format_version(path, msgspec.convert(table, FormatHeader).format_version, SETTINGS_VERSION)
         table.pop(FORMAT_VERSION_KEY, None)
+        _migrate_keys(table)
         _check_words(path, table)
-        return msgspec.convert(table, Settings)
+        return from_public(table, Settings)
     except FileNotFoundError:
         raise CollaError("no_group", f"There is no group in {folder}.", "Found or join one first.") from None
     except OSError as error:
@@ -110,6 +113,20 @@ def write_directory_version(folder: Path) -> None:
     replace_file(folder / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
 
 
+def _migrate_keys(table: dict[str, Any]) -> None:
+    """Rename the keys of format version 1, in place. The next write stores the new names.
+
+    An old key stays if the new key is present too, so that the conflict is reported instead of being hidden.
+    """
+    for section, renames in (
+        (table, legacy_names.SETTINGS_KEYS),
+        (table.get("contribution"), legacy_names.CONTRIBUTION_FIELDS),
+    ):
+        for old, new in renames.items():
+            if isinstance(section, dict) and old in section and new not in section:
+                section[new] = section.pop(old)
+
+
 def _check_words(path: Path, table: dict[str, Any]) -> None:
     """A word that means nothing would leave the owner with the default, unnoticed: raises `CollaError("bad_settings")`.
 
@@ -117,7 +134,7 @@ def _check_words(path: Path, table: dict[str, Any]) -> None:
     """
     _check_keys(path, table, Settings, "")
     gives = table.get("contribution")
-    strangers = gives.get("strangers", "") if isinstance(gives, dict) else ""
+    strangers = gives.get("min_isolation", "") if isinstance(gives, dict) else ""
     if strangers and strangers not in ISOLATIONS:
         raise _unknown(path, f"the isolation {strangers!r}", str(strangers), ISOLATIONS)
 
@@ -128,7 +145,7 @@ def _check_keys(path: Path, value: object, kind: object, where: str) -> None:
         for item in value:
             _check_keys(path, item, get_args(kind)[0] if get_args(kind) else None, where)
     elif isinstance(value, dict) and isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        kinds = {field.name: field.type for field in msgspec.structs.fields(kind)}
+        kinds = {public_name(kind, field.encode_name): field.type for field in msgspec.structs.fields(kind)}
         for key, inner in value.items():
             if key not in kinds:
                 raise _unknown(path, f"the key {key!r}" + (f" in [{where}]" if where else ""), key, kinds)
@@ -144,7 +161,7 @@ def _unknown(path: Path, what: str, word: str, known: Iterable[str]) -> CollaErr
 def write_settings(folder: Path, settings: Settings) -> None:
     """Replace `settings.toml`. Raises `CollaError` (`disk_full`, `unreadable`, …) when the disk refuses."""
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
-    replace_file(folder / SETTINGS_NAME, header + msgspec.toml.encode(settings))
+    replace_file(folder / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
 
 
 class KeptSettings:

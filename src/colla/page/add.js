@@ -39,7 +39,7 @@ const called = files => {
 const isCompose = files => files.some(one => /^([^/]+\/)?(docker-)?compose\.ya?ml$/.test(one.path)) || (files.length === 1 && /\.ya?ml$/.test(files[0].path))
 
 /** The values that a Compose file lacks: the refusal has a line for each. */
-const lacking = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)].map(([, key, about]) => ({ name: key, about, required: true }))
+const lacking = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)].map(([, key, about]) => ({ name: key, description: about, required: true }))
 
 async function send(files, tell) {
   const id = crypto.randomUUID()
@@ -48,7 +48,7 @@ async function send(files, tell) {
   let sent = 0
   const carry = async () => {
     for (let one; (one = waiting.shift());) {
-      await ask('PUT', `dropped/${id}/${one.path.split('/').map(name).join('/')}`, one.file)
+      await ask('PUT', `uploads/${id}/${one.path.split('/').map(name).join('/')}`, one.file)
       sent += one.file.size + 1
       tell(Math.floor(100 * sent / total))
     }
@@ -68,7 +68,7 @@ export function Add({ status, look }) {
   const [bring, busy, error, done, forget] = useAction(async (form, replace) => {
     tell(0)
     const id = await send(files, tell)
-    return ask('POST', `dropped/${id}`, { name: title, replace, ...answers(form) }).catch(refused => {
+    return ask('POST', `uploads/${id}`, { name: title, replace, ...answers(form) }).catch(refused => {
       if (refused.code === 'values_missing') need([...questions, ...lacking(refused)])
       throw refused
     })

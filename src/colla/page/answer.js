@@ -9,7 +9,7 @@ const words = texts.answer
 
 export function AnswerLine({ look }) {
   const [dial, busy, error, done] = useAction(async form => {
-    const joined = await ask('POST', 'answer-line', { line: form.elements.line.value })
+    const joined = await ask('POST', 'connect-back', { code: form.elements.line.value })
     form.reset()
     return joined
   }, look)
@@ -19,6 +19,6 @@ export function AnswerLine({ look }) {
       <button disabled=${busy}>${words.connect}</button>
     </form>
     <${Failure} error=${error} />
-    <p aria-live="polite">${busy ? words.dialling : done && words.joined(done.computer)}</p>
+    <p aria-live="polite">${busy ? words.dialling : done && words.joined(done.node)}</p>
   <//>`
 }

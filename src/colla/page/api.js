@@ -19,7 +19,7 @@ export async function ask(method, path, body) {
   try {
     response = await fetch('/api/' + path, {
       method,
-      headers: { 'X-Colla-Page': '1', Accept: 'application/json' },
+      headers: { 'X-Colla-Dashboard': '1', Accept: 'application/json' },
       body: body === undefined ? undefined : body instanceof Blob ? body : JSON.stringify(body),
     })
     text = await response.text()

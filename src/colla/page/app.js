@@ -16,16 +16,16 @@ const SILENT_MAX = 2 // So often in a row nobody may answer before the page says
 
 /** For each page: what shows it, and what it needs beside the group's state. */
 const PAGES = {
-  home: { show: Home, needs: () => ({ binned: 'bin' }) },
+  home: { show: Home, needs: () => ({ binned: 'trash' }) },
   service: {
     show: Service,
     needs: (one, { services }) => services.some(each => each.name === one && each.master)
-      ? { why: `services/${name(one)}/why`, logs: `services/${name(one)}/logs?lines=200` } : {},
+      ? { why: `services/${name(one)}/why`, logs: `services/${name(one)}/logs?tail=200` } : {},
   },
-  people: { show: People, needs: () => ({ members: 'members', tickets: 'tickets', passes: 'passes' }) },
+  people: { show: People, needs: () => ({ members: 'members', tickets: 'invites', passes: 'tokens' }) },
   mine: { show: Mine, needs: () => ({ environments: 'environments' }) },
   add: { show: Add, needs: () => ({}) },
-  app: { show: ShelfApp, needs: () => ({ doing: 'shelf/doing' }) },
+  app: { show: ShelfApp, needs: () => ({ doing: 'app-catalog/progress' }) },
 }
 
 const place = () => {

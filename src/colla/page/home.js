@@ -12,11 +12,11 @@ const FLIGHT_MS = 700
 const placesOf = service => [...new Set(service.locations.map(one => one.node_name))]
 
 /** The computers that are here and have its data, without running it. */
-const copiesOf = (service, data) => (data[service.name]?.seats || [])
-  .filter(seat => seat.has_data && seat.role !== 'former' && !placesOf(service).includes(seat.computer)).map(seat => seat.computer)
+const copiesOf = (service, data) => (data[service.name]?.replicas || [])
+  .filter(seat => seat.has_data && seat.role !== 'former' && !placesOf(service).includes(seat.node)).map(seat => seat.node)
 
 /** The sentence: `[mood, first half, second half]`. */
-export function judged({ computers, services }, data) {
+export function judged({ nodes: computers, services }, data) {
   const { home } = texts
   const active = services.filter(one => one.active)
   const down = active.filter(one => !one.locations.length)
@@ -26,12 +26,12 @@ export function judged({ computers, services }, data) {
   if (lacking.length === down.length && down.length) return ['warn', ...home.downForLack(names(lacking), home.secrets)]
   if (down.length) return ['bad', ...home.down(names(down))]
   if (computers.filter(isHere).length === 1) return ['good', ...home.alone]
-  if (active.some(one => one.specification.keeps && !data[one.name]?.seats)) return ['good', home.safe[0], '']
-  const thin = active.filter(one => one.specification.keeps ? data[one.name].seats.some(seat => seat.needed) : placesOf(one).length < 2)
+  if (active.some(one => one.specification.volume && !data[one.name]?.replicas)) return ['good', home.safe[0], '']
+  const thin = active.filter(one => one.specification.volume ? data[one.name].replicas.some(seat => seat.critical) : placesOf(one).length < 2)
   return thin.length ? ['good', ...home.thin(names(thin))] : ['good', ...home.safe]
 }
 
-function summary({ computers, services }, data) {
+function summary({ nodes: computers, services }, data) {
   const { home } = texts
   const active = services.filter(one => one.active && one.locations.length)
   const serving = new Set(active.flatMap(one => [...placesOf(one), ...copiesOf(one, data)]))
@@ -92,10 +92,10 @@ export function Home({ status, story, binned, look }) {
   const [wished, askAbout] = useState('')
   const data = useData(status.services.filter(each => each.active), status)
   const [mood, one, other] = judged(status, data)
-  const computers = status.computers.filter(each => each.phase !== 'left' || each.me)
+  const computers = status.nodes.filter(each => each.status !== 'left' || each.me)
   const active = status.services.filter(each => each.active)
   // When it falls silent indeed, the picture shows what is.
-  const asked = computers.some(each => each.name === wished && each.phase === 'present') ? wished : ''
+  const asked = computers.some(each => each.name === wished && each.status === 'online') ? wished : ''
   useEffect(() => { if (wished && !asked) askAbout('') }, [wished, asked])
   const { fates, error } = useForecast(asked, status)
   useFlights(scene, JSON.stringify([fates, active.map(placesOf)]))
@@ -104,7 +104,7 @@ export function Home({ status, story, binned, look }) {
     <p class="sub">${summary(status, data)}</p>
     <section class="scene" ref=${scene} aria-label=${texts.home.picture} onKeyDown=${event => event.key === 'Escape' && askAbout('')}>
       ${computers.map(computer => html`<${Computer} key=${computer.node} computer=${computer}
-        asked=${asked === computer.name} askAbout=${askAbout} coming=${(fates || []).filter(fate => fate.takers.includes(computer.name))}
+        asked=${asked === computer.name} askAbout=${askAbout} coming=${(fates || []).filter(fate => fate.candidate_nodes.includes(computer.name))}
         copies=${asked === computer.name || !isHere(computer) ? [] : active.filter(each => copiesOf(each, data).includes(computer.name))}
         services=${fates && asked === computer.name ? [] : active.filter(each => placesOf(each).includes(computer.name))} />`)}
     </section>
@@ -122,7 +122,7 @@ function Forecast({ computer, fates }) {
   const { what } = texts
   const card = useRef(null)
   useEffect(() => { card.current.scrollIntoView({ block: 'nearest' }) }, [computer])
-  const mood = ({ staying, lacks, crowded }) => staying.length && !lacks && !crowded ? 'good' : !staying.length && lacks && lacks !== 'answer' ? 'bad' : 'warn'
+  const mood = ({ remaining_nodes: staying, blocked_by: lacks, capacity_contended: crowded }) => staying.length && !lacks && !crowded ? 'good' : !staying.length && lacks && lacks !== 'no_response' ? 'bad' : 'warn'
   return html`<section class="card forecast" ref=${card}><h2>${what.title(computer)}</h2>
     ${fates.length ? html`<ul>${fates.map(fate => html`<li key=${fate.service}><b class=${mood(fate)}>${fate.service}</b> ${what.fate(fate)}</li>`)}</ul>` : what.nothing}
   </section>`
@@ -133,16 +133,16 @@ function Computer({ computer, services, copies, coming, asked, askAbout }) {
   const on = isHere(computer)
   const how = asked ? what.dead : standing(computer) || (services.length + copies.length + coming.length ? '' : isWilling(computer) ? home.idle : home.none)
   return html`
-    <article class=${`pc ${asked || computer.phase !== 'present' ? 'dark' : ''}`} aria-label=${computer.name}>
+    <article class=${`pc ${asked || computer.status !== 'online' ? 'dark' : ''}`} aria-label=${computer.name}>
       <div class="screen">
         ${services.map(service => html`<a key=${service.id} class="chip" data-chip=${`${service.name}@${computer.name}`} href=${`#/service/${name(service.name)}`}>${service.name}</a>`)}
-        ${coming.map(fate => html`<span key=${fate.service} class="chip coming" data-chip=${`${fate.service}@${computer.name}`}>${fate.service} <small>${fate.takers.length > 1 || fate.crowded ? what.mayTake : what.takes}</small></span>`)}
+        ${coming.map(fate => html`<span key=${fate.service} class="chip coming" data-chip=${`${fate.service}@${computer.name}`}>${fate.service} <small>${fate.candidate_nodes.length > 1 || fate.capacity_contended ? what.mayTake : what.takes}</small></span>`)}
         ${copies.map(service => html`<a key=${`data ${service.id}`} class="chip copy" href=${`#/service/${name(service.name)}`}>${texts.data.copy(service.name)}</a>`)}
         ${how && html`<span class="how">${how}</span>`}
       </div>
-      <h2><i class=${`dot ${on && !asked ? computer.phase === 'suspected' || computer.paused || computer.draining ? 'warn' : 'good' : ''}`}></i>${computer.name}</h2>
+      <h2><i class=${`dot ${on && !asked ? computer.status === 'suspected' || computer.paused || computer.draining ? 'warn' : 'good' : ''}`}></i>${computer.name}</h2>
       <small>${computer.member}${computer.me ? ` · ${home.here}` : ''}</small>
-      <button type="button" class="what-if" disabled=${computer.phase !== 'present'} aria-label=${`${computer.name}: ${asked ? what.back : what.ask}`}
+      <button type="button" class="what-if" disabled=${computer.status !== 'online'} aria-label=${`${computer.name}: ${asked ? what.back : what.ask}`}
         onClick=${() => askAbout(asked ? '' : computer.name)}>${asked ? what.back : what.ask}</button>
     </article>`
 }

@@ -40,11 +40,11 @@ export function Mine({ status, environments, look }) {
     <div class="big">
       ${resting ? html`<button type="button" class="first" onClick=${() => change({ paused: false, draining: false })}>${words.resume}</button><span>${words.resumeHint}</span>`
         : giving ? html`<button type="button" class="first" onClick=${() => change({ paused: true })}>${words.pause}</button><span>${words.pauseHint}</span>`
-        : html`<button type="button" class="first" onClick=${() => change(reasonable(node.has))}>${words.begin}</button><span>${words.beginHint}</span>`}
+        : html`<button type="button" class="first" onClick=${() => change(reasonable(node.resources))}>${words.begin}</button><span>${words.beginHint}</span>`}
     </div>
     <div class="row">
       <div>
-        ${giving && html`<${Much} ...${{ gives, has: node.has, change }} />`}
+        ${giving && html`<${Much} ...${{ gives, has: node.resources, change }} />`}
         ${giving && html`<${What} ...${{ gives, environments, change }} />`}
       </div>
       <div>
@@ -81,7 +81,7 @@ function Slider({ label, value, text, set, ...range }) {
 
 function What({ gives, environments, change }) {
   const known = environments instanceof Error ? [] : environments
-  const broken = kind => known.some(one => one.kind === kind && one.given && !one.attached && one.problem)
+  const broken = kind => known.some(one => one.kind === kind && one.contributed && !one.attached && one.error)
   const allow = (kind, on) => change(now => ({ environments: [...now.environments.filter(one => one !== kind), ...on ? [kind] : []] }))
   return html`<${Card} title=${words.what}>
     ${KINDS.map(kind => html`<label key=${kind} class="choice"><input type="checkbox" checked=${gives.environments.includes(kind)} onChange=${event => allow(kind, event.target.checked)} />
@@ -93,7 +93,7 @@ function What({ gives, environments, change }) {
 function Leave({ group }) {
   const [leave, busy, error, done] = useAction(async anyway => {
     try {
-      return await ask('POST', 'leave', { put_aside: true, anyway })
+      return await ask('POST', 'leave', { archive_directory: true, force: anyway })
     } catch (failed) {
       // Whoever has left answers no more.
       if (failed.code === 'unreachable') return {}

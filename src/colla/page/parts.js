@@ -46,7 +46,7 @@ export function moment(at_s, withSeconds = false) {
 /** A day to come, with its time. */
 export const day = at_s => new Date(at_s * 1000).toLocaleString([], { weekday: 'long', day: 'numeric', month: 'long', hour: '2-digit', minute: '2-digit', hourCycle: 'h23' })
 
-export const isHere = computer => computer.phase === 'present' || computer.phase === 'suspected'
+export const isHere = computer => computer.status === 'online' || computer.status === 'suspected'
 
 /** Whether the computer takes what the group wants to run. */
 export const isWilling = computer => isHere(computer) && !computer.paused && !computer.draining
@@ -54,9 +54,9 @@ export const isWilling = computer => isHere(computer) && !computer.paused && !co
 
 export function standing(computer) {
   const { home } = texts
-  if (computer.phase === 'left') return home.left
-  if (computer.phase === 'absent') return home.gone(moment(computer.since_s))
-  if (computer.phase === 'suspected') return home.late
+  if (computer.status === 'left') return home.left
+  if (computer.status === 'offline') return home.gone(moment(computer.since_s))
+  if (computer.status === 'suspected') return home.late
   if (computer.paused) return home.paused
   if (computer.draining) return home.draining
   return ''

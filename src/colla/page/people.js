@@ -11,9 +11,9 @@ const words = texts.people
 
 export function People({ status, members, tickets, passes, look }) {
   const people = members instanceof Error ? [] : members
-  const open = tickets instanceof Error ? [] : tickets.filter(one => one.fate === 'open')
+  const open = tickets instanceof Error ? [] : tickets.filter(one => one.status === 'open')
   return html`
-    <h1>${people.length > 1 ? words.title(people.length, status.computers.filter(one => one.phase !== 'left' || one.me).length) : words.alone}</h1>
+    <h1>${people.length > 1 ? words.title(people.length, status.nodes.filter(one => one.status !== 'left' || one.me).length) : words.alone}</h1>
     <${Matrix} status=${status} people=${people} />
     <div class="row">
       <${Invite} look=${look} />
@@ -30,7 +30,7 @@ function Matrix({ status, people }) {
     <thead><tr><th scope="col">${words.columns.computer}</th><th scope="col">${words.columns.link}</th><th scope="col">${words.columns.gives}</th>
       ${services.map(one => html`<th scope="col" class="what" key=${one.id}><a href=${`#/service/${name(one.name)}`}>${one.name}</a></th>`)}</tr></thead>
     ${people.map(person => {
-      const computers = status.computers.filter(one => one.member === person.name)
+      const computers = status.nodes.filter(one => one.member === person.name)
       return html`<tbody key=${person.id}>
         <tr><th scope="rowgroup" colspan=${3 + services.length}>${person.name}${person.me && html` <span class="tag">${words.me}</span>`}
           ${words.roles[person.role] && html` <span class="tag">${words.roles[person.role]}</span>`}</th></tr>
@@ -62,10 +62,10 @@ function Invite({ look }) {
   const [copied, copy] = useState(false)
   const [make, busy, error, made] = useAction(async () => {
     copy(false)
-    const invitation = await ask('POST', 'invite', { my_computer: whom === 'mine', role: whom === 'guest' ? 'guest' : 'member' })
+    const invitation = await ask('POST', 'invites', { own_node: whom === 'mine', role: whom === 'guest' ? 'guest' : 'member' })
     // Capitals make a code of fewer squares, and the same ticket.
-    const code = await ask('POST', 'page/code', { text: invitation.ticket.toUpperCase() })
-    return { ...invitation, code, line: invitation.install?.line || `echo ${invitation.ticket} | colla join` }
+    const code = await ask('POST', 'qr', { text: invitation.join_token.toUpperCase() })
+    return { ...invitation, code, line: invitation.install?.command || `echo ${invitation.join_token} | colla join` }
   }, look)
   const submit = event => { event.preventDefault(); make() }
   const take = async () => { await navigator.clipboard.writeText(made.line); copy(true) }
@@ -75,19 +75,19 @@ function Invite({ look }) {
       <button class="first" disabled=${busy}>${words.make}</button>
     </form>
     <${Failure} error=${error} />
-    ${made?.outlook && html`<p class="notice">${made.outlook}</p>`}
+    ${made?.connectivity_warning && html`<p class="notice">${made.connectivity_warning}</p>`}
     ${made && html`<div class="invitation" role="status">
       <svg class="code" viewBox=${`0 0 ${made.code.size} ${made.code.size}`} role="img" aria-label=${words.code}><path d=${made.code.path} /></svg>
       <div><b>${words.ready}</b><code tabindex="0">${made.line}</code>
         <button type="button" onClick=${take}>${copied ? words.copied : words.copy}</button>
-        <p class="soft">${made.install?.line ? words.installs(made.install) : words.howto} ${words.until(day(made.expires_s))}</p></div>
+        <p class="soft">${made.install?.command ? words.installs(made.install) : words.howto} ${words.until(day(made.expires_at_s))}</p></div>
     </div>`}
   <//>`
 }
 
 function Open({ tickets, look }) {
-  const [revoke, busy, error] = useAction(id => ask('DELETE', `tickets/${name(id)}`), look)
+  const [revoke, busy, error] = useAction(id => ask('DELETE', `invites/${name(id)}`), look)
   return html`<${Card} title=${words.open}><${Failure} error=${error} /><ul class="lines">${tickets.map(ticket => html`
-    <li key=${ticket.id}><span>${words.ticket(ticket, day(ticket.expires_s))} <small>${words.by(ticket.inviter)}</small></span>
+    <li key=${ticket.id}><span>${words.ticket(ticket, day(ticket.expires_at_s))} <small>${words.by(ticket.inviter)}</small></span>
       <button type="button" disabled=${busy} onClick=${() => revoke(ticket.id)}>${words.revoke}</button></li>`)}</ul><//>`
 }

@@ -13,7 +13,7 @@ export function Service({ about, status, why, logs, look }) {
   const service = status.services.find(one => one.name === about)
   if (!service) return html`<h1>${words.noSuch(about)}</h1><p><a class="button" href="#/">${texts.service.toHome}</a></p>`
   const places = [...new Set(service.locations.map(one => one.node_name))]
-  const { keeps } = service.specification
+  const { volume: keeps } = service.specification
   const [mood, text] = !service.active ? ['', words.stopped]
     : places.length > (keeps ? 0 : 1) ? ['good', words.answers(places)]
     : places.length ? ['good', words.answersOne(places[0])]
@@ -35,24 +35,24 @@ export function Service({ about, status, why, logs, look }) {
 
 function Where({ service, places, why, look }) {
   const [scale, busy, error] = useAction(replicas => ask('POST', `services/${name(service.name)}/scale`, { replicas }), look)
-  const wanted = service.replicas_wanted
-  const lines = !why || why instanceof Error ? [] : why.lines
-  const failed = why?.failures?.findLast(one => one.version === service.version && !why.serving.includes(one.version))
+  const wanted = service.desired_replicas
+  const lines = !why || why instanceof Error ? [] : why.nodes
+  const failed = why?.failures?.findLast(one => one.version === service.version && !why.serving_versions.includes(one.version))
   return html`<${Card} title=${words.where}>
     <${Failure} error=${error} />
     <ul class="places">${lines.map(line => html`
-      <li key=${line.node} class=${line.verdict}><b>${line.node}</b><span>${words.verdicts[line.verdict] || ''}${reason(line)}</span></li>`)}</ul>
-    <${Failure} error=${failed && { message: `${failed.node}: ${failed.ending} ${failed.cause}`, hint: failed.hint }} />
-    ${!service.specification.keeps && html`<p class="stepper">
-      ${service.changeable && html`<button type="button" aria-label=${words.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
+      <li key=${line.node} class=${line.status}><b>${line.node}</b><span>${words.verdicts[line.status] || ''}${reason(line)}</span></li>`)}</ul>
+    <${Failure} error=${failed && { message: `${failed.node}: ${failed.exit_summary} ${failed.cause}`, hint: failed.hint }} />
+    ${!service.specification.volume && html`<p class="stepper">
+      ${service.can_modify && html`<button type="button" aria-label=${words.fewer} aria-disabled=${busy} disabled=${wanted <= 1} onClick=${() => scale(wanted - 1)}>−</button>`}
       <span>${words.wanted(wanted)}</span>
-      ${service.changeable && html`<button type="button" aria-label=${words.more} aria-disabled=${busy} disabled=${wanted >= REPLICAS_MAX} onClick=${() => scale(wanted + 1)}>+</button>`}
+      ${service.can_modify && html`<button type="button" aria-label=${words.more} aria-disabled=${busy} disabled=${wanted >= REPLICAS_MAX} onClick=${() => scale(wanted + 1)}>+</button>`}
     </p>`}
   <//>`
 }
 
 function reason(line) {
-  if (!['refused', 'unfit'].includes(line.verdict)) return ''
+  if (!['refused', 'ineligible'].includes(line.status)) return ''
   const known = words.reasons.find(([pattern]) => pattern.test(line.reason))
   return `: ${known ? known[1] : line.reason}`
 }
@@ -62,20 +62,20 @@ function Cures({ service, places, status, look }) {
   const mine = status.node.contribution
   const path = `services/${name(service.name)}`
   const [act, busy, error] = useAction(work => work(), look)
-  const lacking = service.active && !service.secrets_missing.length && places.length < service.replicas_wanted
-  const alone = status.computers.filter(isHere).length <= service.replicas_wanted
+  const lacking = service.active && !service.secrets_missing.length && places.length < service.desired_replicas
+  const alone = status.nodes.filter(isHere).length <= service.desired_replicas
   const resting = mine.paused || mine.draining
-  if (!lacking && !service.secrets_missing.length && !service.forsaken) return html`<${Failure} error=${error} />`
+  if (!lacking && !service.secrets_missing.length && !service.orphaned) return html`<${Failure} error=${error} />`
   return html`<section class="notice" aria-label=${words.cures}>
     <${Failure} error=${error} />
-    ${service.forsaken && html`<b>${words.forsaken(service.owner)}</b>
+    ${service.orphaned && html`<b>${words.forsaken(service.owner)}</b>
       <button type="button" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/owner`, {}))}>${words.adopt}</button>`}
     ${service.secrets_missing.length > 0 && html`<${Secrets} ...${{ service, look }} />`}
-    ${lacking && html`<b>${words.lacks(places.length, service.replicas_wanted)}</b><div class="buttons">
+    ${lacking && html`<b>${words.lacks(places.length, service.desired_replicas)}</b><div class="buttons">
       ${resting && html`<button type="button" disabled=${busy} onClick=${() => act(() => contribute({ paused: false, draining: false }))}>${words.resume}</button>`}
       ${!resting && !places.includes(status.node.name) && html`<a class="button" href="#/mine">${words.giveMore}</a>`}
       ${alone && html`<a class="button" href="#/people">${words.invite}</a>`}
-      ${service.changeable && places.length > 0 && html`<button type="button" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/scale`, { replicas: places.length }))}>${words.content(places.length)}</button>`}
+      ${service.can_modify && places.length > 0 && html`<button type="button" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/scale`, { replicas: places.length }))}>${words.content(places.length)}</button>`}
     </div>`}
   </section>`
 }
@@ -122,11 +122,11 @@ function About({ service, look }) {
   return html`<${Card} title=${words.about}>
     <dl class="facts">${rows.map(([key, value]) => html`<div key=${key}><dt>${key}</dt><dd>${value}</dd></div>`)}</dl>
     <${Failure} error=${error} />
-    ${!service.changeable ? html`<p class="soft">${words.owner(service.owner)}</p>` : html`<div class="buttons">
+    ${!service.can_modify ? html`<p class="soft">${words.owner(service.owner)}</p>` : html`<div class="buttons">
       ${service.active
         ? html`<${Sure} key="stop" label=${words.stop} question=${words.stopSure} busy=${busy} run=${() => act(() => ask('POST', `${path}/deactivate`))} />`
         : html`<button key="start" type="button" class="first" disabled=${busy} onClick=${() => act(() => ask('POST', `${path}/activate`))}>${words.start}</button>`}
-      <${Sure} label=${words.remove} question=${(service.specification.keeps ? texts.data : words).removeSure(service.name)} busy=${busy} run=${() => act(() => ask('DELETE', path))} />
+      <${Sure} label=${words.remove} question=${(service.specification.volume ? texts.data : words).removeSure(service.name)} busy=${busy} run=${() => act(() => ask('DELETE', path))} />
     </div>`}
   <//>`
 }

@@ -57,18 +57,18 @@ export const texts = {
     mayTake: 'may take over',
     title: name => `If ${name} died now`,
     nothing: 'Nothing runs there, so nothing would have to move.',
-    fate: ({ staying, takers, lacks, crowded, data }) => {
-      if (lacks === 'answer') return 'cannot be asked just now.'
+    fate: ({ remaining_nodes: staying, candidate_nodes: takers, blocked_by: lacks, capacity_contended: crowded, data_loss: data }) => {
+      if (lacks === 'no_response') return 'cannot be asked just now.'
       const where = `on ${list([...takers].sort(), 'or')}${crowded ? ', unless the others take the room first' : ''}`
       const why = {
-        room: 'No other computer can take it.',
+        capacity: 'No other computer can take it.',
         files: 'This is the only copy that is here!',
         secrets: 'No other computer has its passwords.',
         master: 'No other computer may look after it.',
         data: 'No other computer that is here has its data!',
-        seats: 'Too few of those that keep its data would be left: it waits for one to come back, or for its owner’s word.',
+        quorum: 'Too few of those that keep its data would be left: it waits for one to come back, or for its owner’s word.',
       }[lacks]
-      const kept = { safe: 'Nothing that was saved is lost.', moment: 'What was saved in the last moment may be lost.', behind: 'The other copies are behind: what they lack is lost.' }[data]
+      const kept = { none: 'Nothing that was saved is lost.', last_writes: 'What was saved in the last moment may be lost.', replication_lag: 'The other copies are behind: what they lack is lost.' }[data]
       if (kept && !why) return `${staying.length ? `goes on answering from ${list(staying)}` : `is away for some seconds, then starts ${where}`}. ${kept}`
       if (staying.length) return `goes on answering from ${list(staying)}. ${why || (takers.length ? `A new copy starts ${where}.` : '')}`
       return why ? `stops answering. ${why}` : takers.length ? `is away for a moment, then starts ${where}.` : 'is away until the copy that is starting answers.'
@@ -114,8 +114,8 @@ export const texts = {
     public: 'everybody, where a member opens a door to the Internet',
     private: 'members of the group',
     verdicts: {
-      runs: 'runs here', spare: 'runs here, to be safe', late: 'runs here; silent for a moment', chosen: 'starts here',
-      candidate: 'could take over', refused: 'cannot take it now', unfit: 'cannot take it',
+      running: 'runs here', spare: 'runs here, to be safe', unresponsive: 'runs here; silent for a moment', chosen: 'starts here',
+      candidate: 'could take over', refused: 'cannot take it now', ineligible: 'cannot take it',
     },
     reasons: [
       [/its owner paused it/, 'it is paused'],
@@ -159,7 +159,7 @@ export const texts = {
     undo: 'Undo',
     undone: 'That is undone.',
     branches: 'Put aside',
-    branch: ({ why, computers }, until) => `${why} · on ${list(computers)}${until ? ` until ${until}` : ''}`,
+    branch: ({ reason: why, nodes: computers }, until) => `${why} · on ${list(computers)}${until ? ` until ${until}` : ''}`,
     drop: 'Delete',
     dropSure: 'Delete it for good?',
     removeSure: service => `Remove ${service}? It lies in the bin for 30 days, with its data.`,
@@ -222,7 +222,7 @@ export const texts = {
     copied: 'Copied',
     until: when => `It counts until ${when}. Whoever has it can join, so send it as you would send a key.`,
     howto: 'On the other computer it is pasted into a terminal, where colla is installed.',
-    installs: ({ needs, anywhere }) => `Pasted into a terminal, it installs colla too (on ${needs})${anywhere ? '' : ', for sure only in this network'}. For a file to send instead: colla invite --file.`,
+    installs: ({ requirements: needs, works_outside_lan: anywhere }) => `Pasted into a terminal, it installs colla too (on ${needs})${anywhere ? '' : ', for sure only in this network'}. For a file to send instead: colla invite --file.`,
     open: 'Open invitations',
     ticket: (ticket, when) => `${ticket.member ? `For a computer of ${ticket.member}` : ticket.uses === 1 ? 'For one person' : `For ${ticket.uses} people`}, until ${when}`,
     by: inviter => `by ${inviter}`,

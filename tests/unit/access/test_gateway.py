@@ -124,7 +124,9 @@ async def test_what_another_site_makes_a_browser_send_reaches_public_services_on
     for method, headers in elsewhere:
         for host in ("blog.localhost", "nothing.localhost"):
             async with access.ask("/", method, host, headers=headers) as answer:
-                assert (answer.status, answer.headers["X-Colla-Error"]) == (403, "made_elsewhere"), headers
+                assert (answer.status, answer.headers["X-Colla-Error"]) == (403, "cross_site_request"), (
+                    headers
+                )
     assert replica.requests == []
     group.locate_only(replica, public=True)
     for method, headers in elsewhere:
@@ -146,7 +148,7 @@ async def test_another_user_of_the_computer_gets_in_by_a_code_only(access, group
     replica = await group.add(echo)
     for host in ("blog.localhost", "nothing.localhost", "localhost"):
         async with access.ask(host=host) as answer:
-            assert (answer.status, answer.headers["X-Colla-Error"]) == (403, "not_let_in")
+            assert (answer.status, answer.headers["X-Colla-Error"]) == (403, "login_required")
     page = {"Accept": "text/html"}
     async with access.ask(headers=page) as answer:
         there = f"http://localhost:{access.port}{ENTER_PATH}?to=blog"
@@ -362,7 +364,7 @@ async def test_a_port_in_use_says_what_to_do(access):
 async def test_private_services_are_never_offered_to_others(access, address):
     with pytest.raises(CollaError) as caught:
         await access.gateway.listen(Door(address=address, port=0))
-    assert caught.value.code == "door_too_open"
+    assert caught.value.code == "listener_not_loopback"
 
 
 async def test_a_failure_that_repeats_is_logged_once_in_a_while(caplog: pytest.LogCaptureFixture) -> None:

@@ -54,7 +54,7 @@ async def test_nothing_leaves_after_what_was_not_confirmed():
     program = Program(b"one", b"two")
     reading = await program.waiting(2)
     program.asked[1].set_result(None)
-    program.asked[0].set_exception(CollaError("data_closed", "cut off"))
+    program.asked[0].set_exception(CollaError("volume_unavailable", "cut off"))
     with pytest.raises(ConnectionError, match="cut off"):
         await reading
     with pytest.raises(ConnectionError):

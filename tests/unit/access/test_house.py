@@ -103,15 +103,15 @@ async def test_the_page_of_another_service_gets_nothing(house: Any) -> None:
         (own, "GET", {"Upgrade": "websocket", "Connection": "Upgrade"}),
         (own + PASS_PATH, "POST", {"Origin": other}),
     ):
-        assert "made_elsewhere" in (await ask(url, method, Cookie=house.cookie, **headers))[1]
+        assert "cross_site_request" in (await ask(url, method, Cookie=house.cookie, **headers))[1]
 
 
 async def test_from_outside_a_pass_counts_by_https_only(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "not_at_home" in (await ask(house.wiki, Authorization=BASIC, X_Forwarded_For="192.88.99.1"))[1]
+    assert "outside_lan" in (await ask(house.wiki, Authorization=BASIC, X_Forwarded_For="192.88.99.1"))[1]
     assert (await ask(house.wiki, Authorization=BASIC, X_Forwarded_Proto="https"))[0] == 200
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
     for headers in ({}, {"X_Forwarded_Proto": "https"}):
-        assert "not_at_home" in (await ask(house.wiki, Authorization=BASIC, **headers))[1]
+        assert "outside_lan" in (await ask(house.wiki, Authorization=BASIC, **headers))[1]
         assert "wiki" not in (await ask(house.front, Authorization=BASIC, **headers))[1]
 
 

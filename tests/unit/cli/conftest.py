@@ -20,6 +20,7 @@ from typer.testing import CliRunner, Result
 from colla.cli.app import program
 from colla.client import types
 from colla.model.contribution import GIVES_NOTHING
+from colla.model.public_json import encode_public
 
 app = program()
 TOKEN = "the-token"
@@ -34,7 +35,7 @@ class FakeNode:
         self.asked: list[tuple[str, str, Any]] = []
         self._answers: dict[tuple[str, str], list[Any]] = {
             ("GET", "environments"): [()],
-            ("POST", "room"): [types.Done()],
+            ("POST", "placement-check"): [types.Done()],
         }
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
@@ -81,14 +82,14 @@ class FakeNode:
         answer = answers.pop(0) if len(answers) > 1 else answers[0]
         if isinstance(answer, types.ApiError):
             return _json(answer, 400)
-        if path == "notices" or path.endswith(("/follow", "/logs")):
-            lines = b"".join(msgspec.json.encode(each) + b"\n" for each in answer)
+        if path == "node/events" or path.endswith(("/follow", "/logs")):
+            lines = b"".join(encode_public(each) + b"\n" for each in answer)
             return web.Response(body=lines, content_type="application/x-ndjson")
         return _json(answer)
 
 
 def _json(value: Any, status: int = 200) -> web.Response:
-    return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
+    return web.Response(body=encode_public(value), status=status, content_type="application/json")
 
 
 NODE = types.NodeReport(
@@ -108,7 +109,7 @@ class Samples:
         default_factory=lambda: (
             computer("nas", "aa" * 32, me=True),
             computer("vps", "dd" * 32, path="direct", rtt_ms=12.4),
-            computer("old", "ee" * 32, phase="absent"),
+            computer("old", "ee" * 32, phase="offline"),
         )
     )
 
@@ -127,7 +128,7 @@ class Samples:
 
 def computer(name: str, node: str, **changes: Any) -> types.ComputerReport:
     report = types.ComputerReport(
-        node=node, name=name, member="ana", phase="present", me=False, since_s=0.0, agents=("user", "executor"),
+        node=node, name=name, member="ana", phase="online", me=False, since_s=0.0, agents=("user", "executor"),
         environments=("static",), draining=False, paused=False, cpus=1.5, memory_bytes=1 << 30, disk_bytes=0, labels={},
     )  # fmt: skip
     return msgspec.structs.replace(report, **changes)

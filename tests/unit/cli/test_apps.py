@@ -67,7 +67,7 @@ def test_what_must_be_chosen_is_asked_for(
         raise CollaError("image_not_pulled", f"No {name} here.")
 
     node.answer("GET services", ())
-    node.answer("POST room", {})
+    node.answer("POST placement-check", {})
     monkeypatch.setattr(engine, "pull_image", pull)
     assert "--env TAG=" in colla("apps", "install", "pad", "--from", catalogue).stderr
     monkeypatch.setattr(Output, "can_ask", True)

@@ -137,19 +137,19 @@ def test_elimination_is_confirmed(
 
 
 def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
-    node.answer("POST invite", types.InviteAnswer("colla1abc", "club", 2e9, 1))
+    node.answer("POST invites", types.InviteAnswer("colla1abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-computer")
     install, join = result.stdout.splitlines()
     assert "checkout" in install and join == "echo colla1abc | colla join"
-    (asked,) = node.bodies("POST invite")
-    assert (asked["my_computer"], asked["expiry_s"], asked["role"], asked["uses"]) == (
+    (asked,) = node.bodies("POST invites")
+    assert (asked["own_node"], asked["expiry_s"], asked["role"], asked["uses"]) == (
         True,
         43200.0,
         "member",
         1,
     )
     colla("invite", "--role", "guest", "--uses", "20", "--for", "ben")
-    asked = node.bodies("POST invite")[-1]
+    asked = node.bodies("POST invites")[-1]
     assert (asked["role"], asked["uses"], asked["member"]) == ("guest", 20, "ben")
     picture = colla("invite", "--qr").stdout.splitlines()[2:]
     assert (
@@ -172,7 +172,7 @@ def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> 
     assert "runs services of\tana" in result.stdout
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]
-    assert (sent["cpus"], sent["members"], sent["labels"]) == (
+    assert (sent["cpus"], sent["allowed_members"], sent["labels"]) == (
         0.5,
         ["ana", "nobody\x1b[31m"],
         [["site", "home"]],
@@ -189,7 +189,7 @@ def test_drain_waits_until_the_computer_is_empty(colla: Colla, node: Any, sample
     node.answer("GET node", full)
     result = colla("drain", "--timeout", "0")
     assert result.exit_code == 5 and "2 copies could not move" in result.stderr
-    alone = tuple(msgspec.structs.replace(each, phase="absent") for each in samples.computers if not each.me)
+    alone = tuple(msgspec.structs.replace(each, phase="offline") for each in samples.computers if not each.me)
     node.answer("GET nodes", alone)
     result = colla("drain")
     assert result.exit_code == 1 and "2 copies cannot move" in result.stderr
@@ -215,10 +215,10 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 
 def test_down_waits_until_the_process_is_gone(colla: Colla, node: Any, samples: Any, process: Any) -> None:
     node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
-    node.answer("POST shut-down", {})
+    node.answer("POST shutdown", {})
     process.kill()
     assert colla("down", "--keep-replicas").exit_code == 0
-    assert node.bodies("POST shut-down") == [{"keep_replicas": True}]
+    assert node.bodies("POST shutdown") == [{"keep_replicas": True}]
 
 
 def test_down_kills_a_node_that_does_not_stop(
@@ -228,7 +228,7 @@ def test_down_kills_a_node_that_does_not_stop(
     monkeypatch.setattr("colla.cli.computer.KILL_TIMEOUT_S", 60.0)
     (node.folder / "node.pid").write_text(str(process.pid))
     node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
-    node.answer("POST shut-down", {})
+    node.answer("POST shutdown", {})
     result = colla("down")
     assert result.exit_code == 0 and "is killed" in result.stderr
     assert process.wait() == -9
@@ -247,7 +247,7 @@ def test_leaving_is_confirmed_and_puts_the_folder_aside(colla: Colla, node: Any,
 def test_leaving_at_once_and_for_good(colla: Colla, node: Any, home: Path) -> None:
     node.answer("POST leave", {})
     assert colla("leave", "--yes", "--now", "--delete", "--anyway").exit_code == 0
-    assert node.bodies("POST leave") == [{"now": True, "anyway": True, "put_aside": False}]
+    assert node.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]
     assert not (home / "club").exists() and not (home / "left").exists()
 
 

@@ -62,8 +62,8 @@ def test_a_text_from_another_program(colla: Colla, node: Any) -> None:
     assert [body["text"] for body in node.bodies("POST messages")] == ["one\ntwo"] * 2
     assert json.loads(colla("send", "ben", "x", "--json").stdout) == {
         "message": ID,
-        "computers": 2,
-        "copies": 2,
+        "recipient_nodes": 2,
+        "durable_nodes": 2,
     }
 
 
@@ -92,7 +92,7 @@ def test_unread_messages_are_shown_once_and_marked(colla: Colla, node: Any) -> N
 def test_looking_without_being_noticed(colla: Colla, node: Any) -> None:
     node.answer("GET messages", page(message(1), message(2, read=True)))
     shown = json.loads(colla("inbox", "--keep-unread", "--json").stdout)
-    assert [each["place"] for each in shown] == [1, 2]
+    assert [each["cursor"] for each in shown] == [1, 2]
     assert node.bodies("POST messages/read") == []
 
 
@@ -144,7 +144,9 @@ def test_events_newest_last(colla: Colla, node: Any) -> None:
     assert lines == [["shop.orders", "ben", '{"n":2}'], ["joined", "ben", "eve joined with pi"]]
     node.answer("GET events/follow", [event(4)])
     result = colla("events", "--follow", "--json", "-n", "0")
-    assert [json.loads(line)["place"] for line in result.stdout.splitlines()] == [4] and result.exit_code == 3
+    assert [json.loads(line)["cursor"] for line in result.stdout.splitlines()] == [
+        4
+    ] and result.exit_code == 3
 
 
 def test_a_subscriber_takes_what_it_is_shown(colla: Colla, node: Any) -> None:
@@ -152,9 +154,9 @@ def test_a_subscriber_takes_what_it_is_shown(colla: Colla, node: Any) -> None:
         "GET events",
         types.EventsReport((event(1),), 1, False),
         types.EventsReport((event(2),), 9, True),
-    ).answer("POST subscribers/books/taken", types.SubscriberReport("books", 9))
+    ).answer("POST subscribers/books/ack", types.SubscriberReport("books", 9))
     assert len(colla("events", "--subscriber", "books").stdout.splitlines()) == 2
-    assert [body["place"] for body in node.bodies("POST subscribers/books/taken")] == [1, 9]
+    assert [body["cursor"] for body in node.bodies("POST subscribers/books/ack")] == [1, 9]
 
 
 def test_publishing(colla: Colla, node: Any) -> None:

@@ -87,11 +87,11 @@ def test_the_first_of_several_moments() -> None:
     told: list[Moment] = []
     timeline = Timeline(told.append)
     for at_s, about, service in ((5, "a", ""), (3, "b", "site"), (4, "a", "site")):
-        timeline.add(Moment(at_s, "absent", "", about=about, service=service))
-    assert timeline.first("absent", 0) == 3 and timeline.first("absent", 3.5) == 4
-    assert timeline.first("absent", 0, about=("a",)) == 4
-    assert timeline.first("absent", 0, service="site", about=("b",)) == 3
-    assert timeline.first("absent", 6) is None and timeline.first("present", 0) is None
+        timeline.add(Moment(at_s, "offline", "", about=about, service=service))
+    assert timeline.first("offline", 0) == 3 and timeline.first("offline", 3.5) == 4
+    assert timeline.first("offline", 0, about=("a",)) == 4
+    assert timeline.first("offline", 0, service="site", about=("b",)) == 3
+    assert timeline.first("offline", 6) is None and timeline.first("online", 0) is None
     assert len(told) == 3
 
 
@@ -110,12 +110,12 @@ def test_a_replica_on_an_unplugged_computer_does_not_run(tmp_path: Path, samples
 def test_changes_of_the_view(tmp_path: Path, samples: Any) -> None:
     here = computers(tmp_path, "nas", "vps", "old")
     before = types.StatusReport(samples.node, samples.computers, (samples.service("site", "nas", "vps"),))
-    gone = msgspec.structs.replace(samples.computers[1], phase="absent")
+    gone = msgspec.structs.replace(samples.computers[1], phase="offline")
     site = samples.service("site", "nas", master="nas")
     now = types.StatusReport(samples.node, (samples.computers[0], gone), (site,))
     moments = changes(before, now, here, 7.0)
     assert [(each.kind, each.about, each.service) for each in moments] == [
-        ("absent", "vps", ""),
+        ("offline", "vps", ""),
         (observations.RUNNING, "", "site"),
         (observations.MASTER_SEEN, "nas", "site"),
     ]
@@ -133,7 +133,7 @@ async def test_a_wait_in_vain_tells_what_was_seen(tmp_path: Path, samples: Any) 
     await watcher.until("anything", lambda view: True, 1)
     with pytest.raises(CollaError) as raised:
         await watcher.until("more", lambda view: False, 0.01)
-    assert "site: 1/3 by vps" in raised.value.hint and "old absent" in raised.value.hint
+    assert "site: 1/3 by vps" in raised.value.hint and "old offline" in raised.value.hint
 
 
 def test_notices_are_heard_once_and_named(tmp_path: Path, samples: Any) -> None:
@@ -141,7 +141,7 @@ def test_notices_are_heard_once_and_named(tmp_path: Path, samples: Any) -> None:
     watcher = observations.Watcher(here["nas"], here, timeline)
     watcher._names = {"11" * 16: "site"}
     for at_s in (1.0, 2.0, 2.0, 1.0, 3.0):
-        watcher._hear("vps", types.NoticeReport(at_s, "took_over", "masters", "11" * 16))
+        watcher._hear("vps", types.NoticeReport(at_s, "master_elected", "masters", "11" * 16))
     assert [each.at_s for each in timeline.moments] == [1.0, 2.0, 3.0]
     assert timeline.moments[0].service == "site" and timeline.moments[0].seen_by == "vps"
 

@@ -47,8 +47,8 @@ def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo:
         "lake.jpg",
     ]
     assert all(body["path"] == str(photo) and body["transfer"] for body in bodies)
-    assert [body["sealed"] for body in bodies] == [False, False, False, True, True]
-    assert [body["sealed_for"] for body in bodies][3:] == [["ben", "carla"], []]
+    assert [body["encrypted"] for body in bodies] == [False, False, False, True, True]
+    assert [body["encrypted_for"] for body in bodies][3:] == [["ben", "carla"], []]
     assert [body["replace"] for body in bodies] == [False, False, False, True, False]
 
 

@@ -22,7 +22,7 @@ CHANGED = types.ChangedAnswer(2)
         (("node", "rename", "nas", "attic"), "POST nodes/nas/name", {"name": "attic"}, "called attic"),
         (("node", "retire", "nas", "-y"), "DELETE nodes/nas", None, "nas does not belong"),
         (("member", "remove", "ben", "-y"), "DELETE members/ben", None, "ben does not belong"),
-        (("revoke", "3fa85f64"), "DELETE tickets/3fa85f64", None, "Nobody can join with it"),
+        (("revoke", "3fa85f64"), "DELETE invites/3fa85f64", None, "Nobody can join with it"),
         (("rename", "blog", "diary"), "POST services/blog/name", {"name": "diary"}, "called diary"),
         (("adopt", "blog"), "POST services/blog/owner", {"member": ""}, "blog is yours"),
         (
@@ -68,7 +68,7 @@ def test_tickets_show_who_can_still_join(colla: Colla, node: Any) -> None:
         return types.TicketReport(start * 4, "anna", "attic", expires_s=2e9, fate=fate, **told)
 
     further = ticket("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
-    node.answer("GET tickets", (ticket("abcd", "open"), ticket("ef01", "revoked"), further))
+    node.answer("GET invites", (ticket("abcd", "open"), ticket("ef01", "revoked"), further))
     rows = [line.split("\t") for line in colla("tickets").stdout.splitlines()]
     assert [(row[0], row[1], row[2], row[3]) for row in rows] == [
         ("abcdabcdab", "open", "guest", "1/3 phone"),

@@ -28,7 +28,7 @@ def test_members_in_a_pipe(colla: Colla, node: Any) -> None:
 def test_computers_in_three_forms(colla: Colla, node: Any) -> None:
     lines = colla("nodes").stdout.splitlines()
     assert [line.split("\t")[0] for line in lines] == ["nas (this one)", "vps", "old"]
-    assert lines[1].split("\t")[-1] == "direct 12 ms" and lines[2].split("\t")[2] == "absent"
+    assert lines[1].split("\t")[-1] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
     shown = colla("nodes", terminal=True).stdout
     assert "COMPUTER" in shown and "\x1b[" in shown
     assert [each["name"] for each in json.loads(colla("nodes", "--json").stdout)] == ["nas", "vps", "old"]
@@ -78,13 +78,13 @@ def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
 
 def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
     lines = (
-        types.WhyLineReport("vps", "runs", "since 12:00", 0.9),
+        types.WhyLineReport("vps", "running", "since 12:00", 0.9),
         types.WhyLineReport("old", "refused", "own only", 0),
     )
     node.answer(
         "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
     )
-    assert colla("why", "blog").stdout == "vps\truns\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
+    assert colla("why", "blog").stdout == "vps\trunning\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
     shown = colla("why", "blog", "--verbose", terminal=True).stdout
     assert "1 of 2 replicas running; 1 missing" in shown and "12:00 vps took over" in shown
 
@@ -92,7 +92,7 @@ def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
 @pytest.mark.parametrize(
     ("line", "plain", "inner"),
     [
-        ("status", "away", "absent"),
+        ("status", "away", "offline"),
         ("nodes", "here", "executor"),
         ("show blog", "copies", "master"),
         ("why blog", "the owner allows 1 copy, all", "replicas_max"),
@@ -152,12 +152,12 @@ def test_open_prints_the_address(
 
 def test_notices_are_followed_until_the_node_stops(colla: Colla, node: Any, samples: Any) -> None:
     notices = [
-        types.NoticeReport(1.0, "took_over", "vps is master\x1b[2J", "11" * 16),
+        types.NoticeReport(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
         types.NoticeReport(2.0, "replica_ready", "of another", "33" * 16),
     ]
-    node.answer("GET notices", notices).answer("GET services/blog", samples.service("blog"))
+    node.answer("GET node/events", notices).answer("GET services/blog", samples.service("blog"))
     result = colla("notices", "--service", "blog")
-    assert result.exit_code == 3 and "took_over\tvps is master\\x1b[2J" in result.stdout
+    assert result.exit_code == 3 and "master_elected\tvps is master\\x1b[2J" in result.stdout
     assert "another" not in result.stdout and "node stopped" in result.stderr
     lines = colla("notices", "--json", "--kind", "replica_ready").stdout.splitlines()
     assert [json.loads(line)["kind"] for line in lines] == ["replica_ready"]
@@ -173,7 +173,7 @@ def test_the_log_is_read_without_a_node(colla: Colla, home: Path) -> None:
 
 def test_doctor_without_a_node(colla: Colla, home: Path) -> None:
     result = colla("doctor", "--json")
-    found = {line["subject"]: line["verdict"] for line in json.loads(result.stdout)}
+    found = {line["subject"]: line["status"] for line in json.loads(result.stdout)}
     assert result.exit_code == 1 and found["node"] == "problem" and "disk" in found
 
 

@@ -52,7 +52,7 @@ def spawned(
         processes.append(process)
         if request.param == LIVES:
             report = msgspec.structs.replace(samples.node, pid=process.pid)
-            fake = make_node(folder).answer("GET node", report).answer("POST shut-down", {})
+            fake = make_node(folder).answer("GET node", report).answer("POST shutdown", {})
             fakes.append(fake.start())
         return process
 
@@ -164,7 +164,7 @@ def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: l
     result = colla("join", "--member", "ben", "--computer", "laptop", input=pasted)
     assert result.exit_code == 0 and "It gives nothing" in result.stderr
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
-    assert settings["ticket"] == text and settings["contribution"]["agents"] == ["user"]
+    assert settings["join_token"] == text and settings["contribution"]["agents"] == ["user"]
     assert settings["peers"][0]["addresses"] == ["192.0.2.1:4242"]
 
 

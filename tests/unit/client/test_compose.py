@@ -22,7 +22,7 @@ from colla.client.compose.reading import Circumstances
 from colla.client.deploying import Said
 from colla.model.contribution import STRANGER_PROCESSES_MAX
 from colla.model.errors import CollaError
-from colla.model.service import VOLUMES, HealthCheck, Port, Program, with_secrets
+from colla.model.service import VOLUMES, HealthCheck, Keeps, Port, Program, with_secrets
 
 Read = Callable[..., Project]
 BLOG = """
@@ -373,3 +373,25 @@ def test_a_folder_means_its_compose_file_unless_it_says_otherwise(tmp_path: Path
     assert find_compose(tmp_path) == tmp_path / "docker-compose.yml"
     (tmp_path / "colla.toml").touch()
     assert find_compose(tmp_path) is None
+
+
+def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
+    own = "x-colla: {protocol: tcp, volume: {consistency: available, replicas: 2, size: 2G, exclude: [rows/log]}}"
+    specification = read(BLOG + own).plan.specification
+    assert specification.keeps == Keeps((VOLUMES,), "available", 2, ("rows/log",), 2 << 30)
+    assert specification.raw
+
+
+@pytest.mark.parametrize(
+    ("own", "message"),
+    [
+        ("seats: 2", "renamed to `volume.replicas`"),
+        ("raw: true", "renamed to `protocol`"),
+        ("protocol: udp", "`http` or `tcp`"),
+        ("volume: {seats: 2}", "volume.seats"),
+        ("volume: /data", "x-colla.volume"),
+    ],
+)
+def test_an_old_or_invalid_x_colla_key_is_rejected(read: Read, own: str, message: str) -> None:
+    with pytest.raises(CollaError, match=message):
+        read(f"{BLOG}x-colla: {{{own}}}")

@@ -85,15 +85,15 @@ def test_the_settings_file_says_the_rest_and_the_caller_has_the_last_word(tmp_pa
         domains = ["wiki.example.org"]
         uses = ["api"]
         used_by = []
-        raw = true
-        origins = ["https://a.example"]
+        protocol = "tcp"
+        allowed_origins = ["https://a.example"]
         [env]
         DEBUG = false
         SIZE = 3
         [limits]
         cpus = 0.5
         memory_bytes = 1000000
-        [health]
+        [healthcheck]
         path = "/up"
         """
     folder = fill(tmp_path, "wiki.py", colla__toml=text)
@@ -127,9 +127,9 @@ def test_a_wrong_settings_file_is_told(tmp_path: Path, text: str, part: str) -> 
 
 
 def test_a_folder_that_is_not_there_empty_or_unreadable(tmp_path: Path) -> None:
-    assert code_of(tmp_path / "nowhere") == "folder_missing"
+    assert code_of(tmp_path / "nowhere") == "directory_missing"
     (tmp_path / "empty" / "deep").mkdir(parents=True)
-    assert code_of(tmp_path / "empty") == "folder_empty"
+    assert code_of(tmp_path / "empty") == "directory_empty"
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     assert code_of(tmp_path / "loop") == "unreadable"
 
@@ -145,14 +145,14 @@ def test_an_unreadable_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     ("names", "code"),
     [
-        (("notes.txt",), "not_recognised"),
+        (("notes.txt",), "not_recognized"),
         (("app.py", "main.py"), "ambiguous"),
         (("index.html", "app.py"), "ambiguous"),
-        (("compose.yaml", "web/x"), "not_recognised"),
-        (("go.mod",), "not_recognised"),
+        (("compose.yaml", "web/x"), "not_recognized"),
+        (("go.mod",), "not_recognized"),
         (("one.wasm", "two.wasm"), "ambiguous"),
-        (("image.tar.gz",), "not_recognised"),
-        (("Procfile",), "not_recognised"),
+        (("image.tar.gz",), "not_recognized"),
+        (("Procfile",), "not_recognized"),
     ],
 )
 def test_what_is_not_clear_is_said(tmp_path: Path, names: tuple[str, ...], code: str) -> None:
@@ -162,8 +162,8 @@ def test_what_is_not_clear_is_said(tmp_path: Path, names: tuple[str, ...], code:
 @pytest.mark.parametrize(
     ("name", "code"),
     [
-        ("site.zip", "not_a_folder"),
-        ("index.html", "not_a_folder"),
+        ("site.zip", "not_a_directory"),
+        ("index.html", "not_a_directory"),
     ],
 )
 def test_a_file_is_no_folder(tmp_path: Path, name: str, code: str) -> None:
@@ -179,8 +179,8 @@ def test_what_is_ambiguous_can_be_said(tmp_path: Path) -> None:
     )
     assert plan_deploy(folder, Said(name="x", command="./run")).specification.command == ("./run",)
     assert code_of(folder, Said(environment="static", command="./run")) == "bad_command"
-    assert code_of(folder, Said(environment="container")) == "not_recognised"
-    assert code_of(folder, Said(environment="wasm")) == "not_recognised"
+    assert code_of(folder, Said(environment="container")) == "not_recognized"
+    assert code_of(folder, Said(environment="wasm")) == "not_recognized"
     assert code_of(folder, Said(command="python3 'a")) == "bad_command"
 
 
@@ -202,7 +202,7 @@ def test_files_that_are_whole_services(
         service,
         command,
     )
-    assert code_of(tmp_path / name, Said(environment="static")) == "not_a_folder"
+    assert code_of(tmp_path / name, Said(environment="static")) == "not_a_directory"
 
 
 def test_a_folder_with_a_module(tmp_path: Path) -> None:
@@ -293,8 +293,8 @@ def test_health_is_checked_in_one_way(tmp_path: Path) -> None:
     folder = tmp_path / "app"
     folder.mkdir()
     (folder / "app.py").touch()
-    (folder / "colla.toml").write_text('[health]\ncommand = ["./check", "-q"]\ninterval_s = 5.0\n')
+    (folder / "colla.toml").write_text('[healthcheck]\ncommand = ["./check", "-q"]\ninterval_s = 5.0\n')
     health = plan_deploy(folder).specification.health
     assert (health.command, health.interval_s) == (("./check", "-q"), 5.0)
-    (folder / "colla.toml").write_text('[health]\npath = "/up"\ntcp = true\n')
-    assert code_of(folder) == "bad_health"
+    (folder / "colla.toml").write_text('[healthcheck]\npath = "/up"\ntcp = true\n')
+    assert code_of(folder) == "bad_healthcheck"

@@ -12,7 +12,7 @@ from colla.environments.conformance.__main__ import EX_USAGE, BadSample, main, s
 def test_a_sample(tmp_path: Path) -> None:
     sample = sample_of(tmp_path, '{"command": ["./app"], "env": {"A": "b"}}')
     assert sample is not None
-    assert (sample.folder, sample.config) == (tmp_path, {"command": ["./app"], "env": {"A": "b"}})
+    assert (sample.folder, sample.config) == (tmp_path, {"command": ("./app",), "env": {"A": "b"}})
     assert sample_of(None, "") is None
 
 

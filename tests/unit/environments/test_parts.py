@@ -62,7 +62,7 @@ def test_a_folder_of_somebody_else_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 4242)
     with pytest.raises(EnvironmentFault) as refused:
         RuntimeFolder(tmp_path / "runtime")
-    assert refused.value.code == "folder_not_ours"
+    assert refused.value.code == "directory_not_owned"
 
 
 def test_socket_paths_stay_short(tmp_path):

@@ -16,11 +16,11 @@ from colla.environments.runtime import RuntimeFolder
 
 LATER = """
 import json, os, sys
-print(json.dumps({"colla_environment": 3, "kind": "later", "socket": "/nowhere", "pid": os.getpid()}), flush=True)
+print(json.dumps({"colla_environment": 4, "kind": "later", "socket": "/nowhere", "pid": os.getpid()}), flush=True)
 sys.stdin.read()
 """
 INFO = EnvironmentInfo(
-    protocol_versions=(3, 4),
+    protocol_versions=(4, 5),
     kind="later",
     version="9",
     instance="1" * 32,
@@ -36,7 +36,7 @@ INFO = EnvironmentInfo(
 async def test_a_program_of_another_version_is_refused_with_both_versions(tmp_path: Path) -> None:
     program = tmp_path / "later.py"
     program.write_text(LATER)
-    with pytest.raises(EnvironmentFault, match="version 3 of the protocol, this colla version 2") as caught:
+    with pytest.raises(EnvironmentFault, match="version 4 of the protocol, this colla version 3") as caught:
         await EnvironmentClient.launch(
             "later", tmp_path / "run", program=(sys.executable, str(program)), attempts=1
         )

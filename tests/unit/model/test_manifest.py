@@ -315,4 +315,4 @@ def test_parts_have_to_be_what_their_whole_says() -> None:
 def test_an_empty_folder_is_refused() -> None:
     with pytest.raises(CollaError) as caught:
         build_folder({})
-    assert caught.value.code == "folder_empty"
+    assert caught.value.code == "directory_empty"

@@ -83,7 +83,7 @@ async def test_a_failure_is_everybodys_and_the_next_try_is_new() -> None:
 
     async def fail(transfer: Transfer) -> str:
         await asyncio.sleep(0)
-        raise CollaError("no_room", "Nobody has room.")
+        raise CollaError("no_capacity", "Nobody has room.")
 
     outcomes = await asyncio.gather(
         *(transfers.run("film", new(), fail) for _ in range(2)), return_exceptions=True

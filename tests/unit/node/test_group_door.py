@@ -46,7 +46,7 @@ async def test_pages_hold_every_name_once(page: int, monkeypatch: pytest.MonkeyP
         request = SimpleNamespace(query={"start_after": found[-1]} if found else {})
         answer = await door._group_names(cast(Any, request), ReplicaId(b"\4" * 16), OWN)
         told = json.loads(cast(bytes, answer.body))
-        found += [one["name"] for one in told["names"]]
+        found += [one["key"] for one in told["keys"]]
         more, pages = told.get("more", False), pages + 1
     assert found == ["a.txt", "b/c.txt", "b/d.txt", "e.txt"]
     assert pages == -(-len(found) // page)

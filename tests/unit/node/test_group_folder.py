@@ -81,7 +81,7 @@ def test_whatever_fails_on_the_way_leaves_nothing(
 
 def test_a_home_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "home").write_text("mine")
-    assert code(found, tmp_path / "home") == "bad_home"
+    assert code(found, tmp_path / "home") == "bad_data_directory"
     assert (tmp_path / "home").read_text() == "mine"
 
 
@@ -121,7 +121,7 @@ def test_another_group_of_the_same_name_gets_a_number(tmp_path: Path) -> None:
 
 
 def test_an_expired_ticket_makes_nothing(tmp_path: Path) -> None:
-    assert code(join, tmp_path, ticket(expires_in_s=-1.0)) == "ticket_expired"
+    assert code(join, tmp_path, ticket(expires_in_s=-1.0)) == "invite_expired"
     assert list(tmp_path.iterdir()) == []
 
 

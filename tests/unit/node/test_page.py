@@ -19,7 +19,7 @@ from colla.node.api.routes import Call, Route, Routes
 from colla.node.page import ASKED, FILES, Page
 from colla.node.service_access import GatewayDoors
 
-ASKING = {"X-Colla-Page": "1"}
+ASKING = {"X-Colla-Dashboard": "1"}
 
 
 class Nothing:
@@ -40,7 +40,7 @@ done: list[str] = []
 routes = Routes()
 
 
-@routes.delete("tickets/{id}")
+@routes.delete("invites/{id}")
 async def revoke(call: Call[None]) -> types.Done:
     """Take some time."""
     done.append("begun")
@@ -95,12 +95,12 @@ async def test_the_page_is_its_files_and_no_others(ask: Ask) -> None:
 
 async def test_only_the_page_itself_may_ask_and_only_what_it_needs(ask: Ask) -> None:
     code = {"text": "colla"}
-    assert (await ask("/api/page/code", "POST", json=code, headers=ASKING))[0] == 200
+    assert (await ask("/api/qr", "POST", json=code, headers=ASKING))[0] == 200
     # A page of another site cannot send the header without asking first; a link brings none either.
-    assert (await ask("/api/page/code", "POST", json=code))[0] == 403
+    assert (await ask("/api/qr", "POST", json=code))[0] == 403
     for site in ("cross-site", "same-site", "none"):
         assert (await ask("/api/environments", headers=ASKING | {"Sec-Fetch-Site": site}))[0] == 403
-    assert (await ask("/api/page/code", "OPTIONS", headers={"Origin": "http://evil.example"}))[0] == 403
+    assert (await ask("/api/qr", "OPTIONS", headers={"Origin": "http://evil.example"}))[0] == 403
     for method, path in (
         ("GET", "doctor"),
         ("POST", "environments"),
@@ -120,7 +120,7 @@ def test_the_page_asks_for_what_exists_and_nothing_that_runs_commands_or_names_p
 
 async def test_what_was_asked_is_done_though_the_browser_is_closed(ask: Ask) -> None:
     done.clear()
-    asking = asyncio.ensure_future(ask("/api/tickets/a%20b", "DELETE", headers=ASKING))
+    asking = asyncio.ensure_future(ask("/api/invites/a%20b", "DELETE", headers=ASKING))
     await eventually(lambda: "begun" in done)
     asking.cancel()
     await asyncio.wait([asking])

@@ -6,6 +6,7 @@ import errno
 import os
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from colla.core.contract.effects import Durable
@@ -74,9 +75,9 @@ def test_a_wrong_line_is_named(folder: Path, line: str, field: str) -> None:
         ("[contribution]\nown_olny = true", "own_olny", "own_only"),
         ("[contribution]\nown-only = true", "own-only", "own_only"),
         ("[contribution]\nlan_discovery = false", "lan_discovery", ""),
-        ('[[programs]]\nkind = "x"\ncommand = ["/x"]\ncomand = ["/y"]', "comand", "command"),
+        ('[[custom_environments]]\nkind = "x"\ncommand = ["/x"]\ncomand = ["/y"]', "comand", "command"),
         ("[contributoin]\nown_only = true", "contributoin", "contribution"),
-        ('[contribution]\nstrangers = "bublewrap"', "bublewrap", "bubblewrap"),
+        ('[contribution]\nmin_isolation = "bublewrap"', "bublewrap", "bubblewrap"),
     ],
 )
 def test_a_misspelt_word_is_refused_with_the_likely_right_one(
@@ -161,3 +162,17 @@ def test_damaged_founding_records_do_not_lose_the_group_in_silence(folder: Path,
         add_founding(folder, GroupId(group), Durable(), print)
     assert caught.value.code == "damaged" and caught.value.hint
     assert not add_founding(folder, own, durable, print) and path.read_bytes() == sound
+
+
+def test_keys_of_version_1_are_migrated(tmp_path: Path) -> None:
+    path = tmp_path / "settings.toml"
+    head = f'group = "{"ab" * 32}"\ngroup_name = "choir"\nnode_name = "attic"\n'
+    path.write_text(f'{head}router = false\n[contribution]\nstrangers = "container"\noutgoing = true\n')
+    write_settings(tmp_path, read_settings(tmp_path))
+    table = msgspec.toml.decode(path.read_bytes())
+    assert (table["format_version"], table["port_mapping"], "router" in table) == (2, False, False)
+    assert (table["contribution"]["min_isolation"], table["contribution"]["egress"]) == ("container", True)
+
+    path.write_text(f"{head}router = false\nport_mapping = true\n")
+    with pytest.raises(CollaError, match="'router'"):
+        read_settings(tmp_path)

@@ -24,19 +24,19 @@ async def test_room_is_added_up_and_a_silent_master_spoils_only_its_own_answer(m
         ask=AsyncMock(side_effect=[said, said, CollaError("no_master", "Nobody.")]),
     )
     told = [(one.takers, one.crowded, one.lacks) for one in await services._masters_say(call, b"attic")]
-    assert told == [(("cellar",), crowded, "")] * 2 + [((), False, "answer")]
+    assert told == [(("cellar",), crowded, "")] * 2 + [((), False, "no_response")]
 
 
 @pytest.mark.parametrize(
     ("writes", "seats", "dead", "fate"),
     [
-        ("consistent", "a:voter b:voter c:voter", "a", ("bc", "", "safe")),
-        ("consistent", "a:voter b:voter c:witness", "a", ("b", "", "safe")),
-        ("consistent", "a:voter b:voter c:copy", "a", ("", "seats", "")),
-        ("consistent", "a:voter b:voter", "b", ("a", "", "safe")),
-        ("consistent", "b:voter a:voter", "b", ("", "seats", "")),
-        ("consistent", "a:voter b:voter away:voter", "b", ("", "seats", "")),
-        ("available", "a:voter b:copy", "a", ("b", "", "moment")),
+        ("consistent", "a:voter b:voter c:voter", "a", ("bc", "", "none")),
+        ("consistent", "a:voter b:voter c:witness", "a", ("b", "", "none")),
+        ("consistent", "a:voter b:voter c:copy", "a", ("", "quorum", "")),
+        ("consistent", "a:voter b:voter", "b", ("a", "", "none")),
+        ("consistent", "b:voter a:voter", "b", ("", "quorum", "")),
+        ("consistent", "a:voter b:voter away:voter", "b", ("", "quorum", "")),
+        ("available", "a:voter b:copy", "a", ("b", "", "last_writes")),
         ("available", "a:voter b:former", "a", ("", "data", "")),
         ("available", "a:voter b:voter", "c", None),
     ],

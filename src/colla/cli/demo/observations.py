@@ -28,7 +28,7 @@ LOOK_S = 0.1
 AGAIN_S = 0.3
 """Before a node that did not answer is asked again."""
 MOMENTS_MAX = 20_000
-TOOK_OVER, TOLD_ABSENT = "took_over", "node_absent"
+TOOK_OVER, TOLD_ABSENT = "master_elected", "node_offline"
 """Notices of nodes."""
 UNPLUGGED, RUNNING, MASTER_SEEN = "unplugged", "running", "master_seen"
 """What the demo does, and what it sees in the laptop's view; a computer's phase is a kind of moment too."""
@@ -88,12 +88,12 @@ def find(report: StatusReport, name: str) -> ServiceReport | None:
 
 def is_present(report: StatusReport, name: str) -> bool:
     """Whether that computer is seen as present."""
-    return any(each.name == name and each.phase == "present" for each in report.computers)
+    return any(each.name == name and each.phase == "online" for each in report.computers)
 
 
 def is_absent(report: StatusReport, name: str) -> bool:
     """Whether that computer is known to be away."""
-    return any(each.name == name and each.phase == "absent" for each in report.computers)
+    return any(each.name == name and each.phase == "offline" for each in report.computers)
 
 
 class Watcher:
@@ -199,12 +199,12 @@ def describe(report: StatusReport | None, computers: Mapping[str, Computer]) -> 
 TOLD = {
     UNPLUGGED: "bold red",
     "suspected": "yellow",
-    "absent": "red",
-    "present": "green",
+    "offline": "red",
+    "online": "green",
     TOOK_OVER: "cyan",
     RUNNING: "",
     "spare_started": "dim",
-    "refused": "yellow",
+    "replica_refused": "yellow",
 }
 """The moments that are shown, and how."""
 FRESH_PER_S = 4

@@ -137,7 +137,7 @@ def write_app(folder: Path) -> None:
 def site_paths(folder: Path) -> dict[str, Path]:
     """Paths on the site that are asked for, with the files that they shall answer.
 
-    Raises `CollaError("folder_empty")` when the folder has nothing that can be asked for.
+    Raises `CollaError("directory_empty")` when the folder has nothing that can be asked for.
     """
     found: dict[str, Path] = {}
     for path in sorted(folder.rglob("*")):
@@ -146,7 +146,9 @@ def site_paths(folder: Path) -> dict[str, Path]:
         if len(found) >= PATHS_MAX:
             break
     if not found:
-        raise CollaError("folder_empty", f"{folder} has no files of up to 256 KiB.", "Choose another folder.")
+        raise CollaError(
+            "directory_empty", f"{folder} has no files of up to 256 KiB.", "Choose another folder."
+        )
     return found
 
 

@@ -142,8 +142,8 @@ class Doors:
 
     def _home(self, own: Table) -> str:
         known = self._reading.circumstances
-        with self._reading.at("x-colla.home"):
-            if said := text(own.get("home")).rstrip("/"):
+        with self._reading.at("x-colla.base_url"):
+            if said := text(own.get("base_url")).rstrip("/"):
                 return said
         if domains := known.said.domains or several(own.get("domains")):
             return f"https://{domains[0]}".lower()

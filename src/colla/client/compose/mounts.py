@@ -79,7 +79,7 @@ class Mounts:
                 self._written_at[_plain(one["source"])].append(text(one.get("target")))
         programs = known.before.programs if known.before else ()
         self._kept_before = {one.source.partition("/")[0] for program in programs for one in program.mounts}
-        self._said_kept = (*known.said.keep, *texts(own.get("keep")))
+        self._said_kept = (*known.said.keep, *texts(own.get("volume.paths")))
         self._to_keep = self._kept_before | {_volume_for(_plain(one)) for one in self._said_kept}
         self._kept_at: set[str] = set()
 

@@ -39,6 +39,7 @@ from colla.client.deploying import CONTAINER, DeployPlan, name_like
 from colla.client.images import exposed, volumes
 from colla.client.keeps import KeepsSettings, keeps_of
 from colla.client.types import ComputerReport, Question
+from colla.model import legacy_names
 from colla.model.contribution import STRANGER_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
@@ -59,8 +60,9 @@ from colla.model.service import (
 )
 
 OWN_KEYS: Final = (
-    "port", "home", "memory", "processes", "keep", "writes", "seats", "ignore", "bytes_max", "uses", "used_by", "raw", "origins", "public", "domains",
-    "labels", "runs_on",
+    "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
+    "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
+    "volume.size",
 )  # fmt: skip
 MEMORY_EACH_BYTES: Final = 256 << 20
 """For each container that names no limit, and once more for all of them; twice that where the group has plenty."""
@@ -122,7 +124,7 @@ def _name(reading: Reading, whole: Table) -> str:
 
 
 def read_compose(path: Path, known: Circumstances = NOTHING_KNOWN) -> Project:
-    """Raises `CollaError`: `bad_compose` (with the line), `compose_unsupported` (with every key), `bad_name`, `bad_keeps`, `not_installed`."""
+    """Raises `CollaError`: `bad_compose` (with the line), `compose_unsupported` (with every key), `bad_name`, `bad_volume`, `not_installed`."""
     try:
         reader = _Reader(Reading(path, known), sparing=False)
         if len(reader.variables.values.keys() | known.held.keys()) > SECRETS_MAX:
@@ -169,13 +171,19 @@ class _Reader:
                 )
 
     def _own(self, whole: Table) -> Table:
-        own = dict(whole[OWN_KEY])
-        for service in whole["services"].values():
-            own |= table(service.get(OWN_KEY))
+        own: Table = {}
+        for section in (whole[OWN_KEY], *(table(one.get(OWN_KEY)) for one in whole["services"].values())):
+            own |= {key: value for key, value in section.items() if key != "volume"}
+            with self.reading.at(f"{OWN_KEY}.volume"):
+                own |= {f"volume.{key}": value for key, value in table(section.get("volume")).items()}
+        if own.get("protocol") not in (None, "http", "tcp"):
+            self.reading.refuse(f"{OWN_KEY}.protocol", "the value must be `http` or `tcp`")
         for key in own:
-            if key not in OWN_KEYS:
+            if new_key := legacy_names.COMPOSE_KEYS.get(key):
+                self.reading.refuse(f"{OWN_KEY}.{key}", f"this key was renamed to `{new_key}`")
+            elif key not in OWN_KEYS:
                 self.reading.refuse(f"{OWN_KEY}.{key}", f"{UNKNOWN}; it knows {', '.join(OWN_KEYS)}")
-            elif self.known.template and key not in ("port", "memory", "ignore", "raw"):
+            elif self.known.template and key not in ("port", "memory", "volume.exclude", "protocol"):
                 self.reading.refuse(
                     f"{OWN_KEY}.{key}", "that is for who installs it to say, not for a catalogue"
                 )
@@ -228,12 +236,15 @@ class _Reader:
     def project(self) -> Project:
         reading, said, own = self.reading, self.known.said, self.own
         reading.check()
-        seats, bytes_max = said.replicas or number(own.get("seats")), size_bytes(own.get("bytes_max"))
+        seats, bytes_max = (
+            said.replicas or number(own.get("volume.replicas")),
+            size_bytes(own.get("volume.size")),
+        )
         keeps = KeepsSettings(
             VOLUMES,
-            said.writes or text(own.get("writes")),
+            said.writes or text(own.get("volume.consistency")),
             seats or None,
-            texts(own.get("ignore")),
+            texts(own.get("volume.exclude")),
             bytes_max or None,
         )
         specification = self._specification()
@@ -276,7 +287,7 @@ class _Reader:
             msgspec.json.encode(self.programs),
             *(one for one in self.mounts.files.values() if isinstance(one, bytes)),
         ]
-        raw = flag(own.get("raw"), bool(ports) and ports[0].protocol != "http")
+        raw = (own.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
         if ports and ports[0].protocol != "udp":
             ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
         starts_s = sum(one.health.start_period_s for one in self.programs if one.health)
@@ -300,7 +311,7 @@ class _Reader:
             uses=self._uses(),
             used_by=texts(own["used_by"]) if "used_by" in own else None,
             origins=(
-                *check_origins(texts(own.get("origins"))),
+                *check_origins(texts(own.get("allowed_origins"))),
                 *([f"http://{self.name}.localhost", *further[:7]] if further else ()),
             ),
             public=flag(own.get("public")) if said.public is None else said.public,

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from colla.client.deploying import NOTHING_SAID, Said
+from colla.client.sizes import parse_size
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 
@@ -23,7 +24,6 @@ Table = dict[str, Any]
 FILE_BYTES_MAX: Final = 1 << 20
 OWN_KEY: Final = "x-colla"
 UNKNOWN: Final = "colla has nothing like it"
-_SIZE: Final = re.compile(r"(\d{1,15}(?:\.\d+)?)\s*(?:([kmgt])i?)?b?", re.IGNORECASE)
 _TIME: Final = re.compile(r"(\d{1,9}(?:\.\d+)?)(h|ms|m|s|us|ns|$)")
 _SECONDS: Final = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
@@ -181,10 +181,10 @@ def number(value: Any, default: int = 0) -> int:
 
 def size_bytes(value: Any) -> int:
     """0 where nothing is said."""
-    found = _SIZE.fullmatch(text(value).strip() or "0")
-    if found is None:
+    size = parse_size(text(value).strip() or "0")
+    if size is None:
         raise Unfit(f"{value!r} is no amount of memory, as 512M")
-    return int(float(found[1]) * (1 << 10 * " kmgt".index((found[2] or " ").lower())))
+    return size
 
 
 def seconds(value: Any, default: float) -> float:

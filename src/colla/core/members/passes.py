@@ -191,19 +191,19 @@ class Passes:
 
     @hears(GivePass)
     def give(self, request_id: int, request: GivePass, now: Instant) -> None:
-        """Raises `CollaError` (`bad_pass`, `not_a_member`)."""
+        """Raises `CollaError` (`bad_token`, `not_a_member`)."""
         self._setting.member()
         name = request.name.strip()
         if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
             hint = f"Say whom it is for in 1 to {NAME_CHARS_MAX} characters."
-            raise CollaError("bad_pass", "That is no name for a pass.", hint)
+            raise CollaError("bad_token", "That is no name for a pass.", hint)
         if not 1 <= request.lasts_s <= LASTS_S_MAX:
             raise CollaError(
-                "bad_pass", "A pass lasts from a second to a year.", "Choose a time within that."
+                "bad_token", "A pass lasts from a second to a year.", "Choose a time within that."
             )
         if len(request.services) > SERVICES_MAX:
             raise CollaError(
-                "bad_pass", f"A pass names {SERVICES_MAX} services at most.", "Give one for all."
+                "bad_token", f"A pass names {SERVICES_MAX} services at most.", "Give one for all."
             )
         proof = request.key.sign(consent(self._setting.me))
         body = encode_body(Given(name, request.services, int(now.wall_s + request.lasts_s), proof))

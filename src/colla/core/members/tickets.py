@@ -110,7 +110,7 @@ def make_invitation(
 
     `contacts`: this node first, then others, those most likely to be reached first. Whether the inviter may do it is not
     asked here (`Administering.may_invite`). Raises `CollaError` with code `not_a_member`, `bad_expiry`, `bad_uses`,
-    `no_address` or `ticket_too_long`.
+    `no_address` or `invite_too_long`.
     """
     inviter = membership.owner_of(identity.node)
     if inviter is None:
@@ -189,11 +189,11 @@ def _serves_joiners(address: str) -> bool:
 
 
 def write_ticket(ticket: TicketText) -> str:
-    """The text to send to the person who is invited. Raises `CollaError("ticket_too_long")`."""
+    """The text to send to the person who is invited. Raises `CollaError("invite_too_long")`."""
     payload = msgspec.msgpack.encode(ticket)
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CollaError(
-            "ticket_too_long",
+            "invite_too_long",
             "The addresses of this computer are too long for a ticket.",
             "Configure fewer or shorter addresses.",
         )
@@ -205,7 +205,7 @@ def write_ticket(ticket: TicketText) -> str:
 def read_ticket(text: str) -> TicketText:
     """Read what a person pasted.
 
-    Raises `CollaError` with code `ticket_mangled`, `ticket_truncated` or `ticket_version`.
+    Raises `CollaError` with code `invite_malformed`, `invite_truncated` or `invite_version`.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise _mangled()
@@ -260,7 +260,7 @@ def _padded(characters: str) -> str:
 
 def _mangled() -> CollaError:
     return CollaError(
-        "ticket_mangled",
+        "invite_malformed",
         "This is not a ticket as it was sent: some of its characters are wrong.",
         "Copy it again from the message, all of it, or ask for a new one with `colla invite`.",
     )
@@ -268,7 +268,7 @@ def _mangled() -> CollaError:
 
 def _truncated() -> CollaError:
     return CollaError(
-        "ticket_truncated",
+        "invite_truncated",
         "The end of the ticket is missing.",
         "Copy the whole ticket from the message; it begins with 'colla1' and may be several lines long.",
     )
@@ -276,7 +276,7 @@ def _truncated() -> CollaError:
 
 def _version() -> CollaError:
     return CollaError(
-        "ticket_version",
+        "invite_version",
         "This ticket was made by another version of colla, which this one does not understand.",
         "Update colla on this computer, or ask the inviter to update and to send a new ticket.",
     )

@@ -160,7 +160,9 @@ class ObjectRequests:
         if (service := service_of(named.path)) is not None:
             self._programs.check(service, clean_path(named.path))
             if request.content_key is None:
-                raise CollaError("not_sealed", "What a service keeps is sealed.", "Put it anew: `colla put`.")
+                raise CollaError(
+                    "not_encrypted", "What a service keeps is sealed.", "Put it anew: `colla put`."
+                )
             items, named = self._programs.seal(service, named, bytes.fromhex(request.content_key.text))
         items += self._names.name(named, self._setting.member(), request.expected, replace=request.replace)
         self._write(request_id, named.path, items, now)

@@ -138,13 +138,13 @@ class Capture:
         if self._too_much:
             return (
                 f"It holds more than it may keep ({self._bytes_max:,} bytes in {ENTRIES_MAX:,} files), so that nothing new is saved."
-                " Raise bytes_max in [keeps], or name what is not worth keeping in ignore."
+                " Raise `size` in [volume], or name what is not worth keeping in `exclude`."
             )
         if self._given_up >= GIVEN_UP_MAX or self._in_vain >= IN_VAIN_MAX:
             most = f", most of all {shown(self._largest.path)}" if self._largest.size else ""
             return (
                 f"What it writes without a rest cannot be copied in a pause of {FREEZE_S_MAX:g} s{most}, so that nothing new is saved."
-                " Name that in ignore of [keeps] if it is not worth keeping, or run it on a faster computer."
+                " Name that in `exclude` of [volume] if it is not worth keeping, or run it on a faster computer."
             )
         return ""
 

@@ -20,6 +20,7 @@ import msgspec
 from colla.environments.conformance.checks import Outcome, run_checks
 from colla.environments.conformance.subject import Sample, Subject
 from colla.environments.protocol import EnvironmentFault
+from colla.model.public_json import from_public, public_name
 from colla.model.service import Specification
 
 EX_USAGE = 64
@@ -64,13 +65,19 @@ def sample_of(folder: Path | None, config: str) -> Sample | None:
         raise BadSample(f"--artifact: there is no folder {folder}")
     try:
         wanted: dict[str, Any] = msgspec.json.decode(config or "{}", type=dict[str, Any])
+        attributes = {
+            public_name(Specification, field.encode_name): field.name
+            for field in msgspec.structs.fields(Specification)
+        }
         for name in wanted:
-            if name not in Specification.__struct_fields__:
+            if name not in attributes:
                 raise BadSample(f"--config: {name!r} is nothing that a service may say there")
-        msgspec.convert({"name": "", "environment": ""} | wanted, Specification)
+        specification = from_public({"name": "", "environment": ""} | wanted, Specification)
     except msgspec.DecodeError as error:
         raise BadSample(f"--config is not right: {error}") from None
-    return Sample(folder.resolve(), wanted)
+    return Sample(
+        folder.resolve(), {attributes[name]: getattr(specification, attributes[name]) for name in wanted}
+    )
 
 
 def whole_command(words: Sequence[str]) -> tuple[str, ...]:

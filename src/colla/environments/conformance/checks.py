@@ -41,6 +41,7 @@ from colla.environments.protocol import (
     UnixEndpoint,
 )
 from colla.model.ids import ReplicaId
+from colla.model.public_json import to_public
 from colla.model.service import HealthCheck, Keeps, Limits
 
 Body = Callable[[Subject], Awaitable[None]]
@@ -156,15 +157,15 @@ async def private(subject: Subject) -> None:
 @rule()
 async def json_everywhere(subject: Subject) -> None:
     """Answers are application/json, streams application/x-ndjson, and errors a Problem with code and message."""
-    for path in ("/v1/info", "/v2/health", "/v2/replicas"):
+    for path in ("/v1/info", "/v3/health", "/v3/replicas"):
         status, kind, _ = await subject.ask("GET", path)
         expect((status, kind), (200, "application/json"), f"GET {path}")
     wrong = [
-        ("GET", "/v2/replicas/" + "0" * 32, None, 404),
-        ("GET", "/v2/nothing", None, 404),
-        ("POST", "/v2/replicas", b"{", 400),
-        ("POST", "/v2/replicas", b'{"spec": 7}', 400),
-        ("POST", "/v2/replicas", b"[]", 400),
+        ("GET", "/v3/replicas/" + "0" * 32, None, 404),
+        ("GET", "/v3/nothing", None, 404),
+        ("POST", "/v3/replicas", b"{", 400),
+        ("POST", "/v3/replicas", b'{"spec": 7}', 400),
+        ("POST", "/v3/replicas", b"[]", 400),
     ]
     for method, path, body, wanted in wrong:
         status, kind, raw = await subject.ask(method, path, body)
@@ -178,7 +179,7 @@ async def bounded_bodies(subject: Subject) -> None:
     """A body above 1 MiB is refused, without being kept."""
     body = b'{"spec": "' + b"x" * (BODY_BYTES_MAX + 1) + b'"}'
     try:
-        status, _, _ = await subject.ask("POST", "/v2/replicas", body)
+        status, _, _ = await subject.ask("POST", "/v3/replicas", body)
     except OSError:
         return  # It hung up while the body came, which refuses it as well.
     require(status in (400, 413), f"it answered {status}")
@@ -188,9 +189,9 @@ async def bounded_bodies(subject: Subject) -> None:
 async def newer_fields(subject: Subject) -> None:
     """Fields that it does not know are ignored: they are what a newer agent says."""
     spec = subject.spec()
-    asked = msgspec.to_builtins({"spec": spec, "allow_unsandboxed": True})
+    asked = to_public({"spec": spec, "allow_unsandboxed": True})
     asked["from_the_future"] = asked["spec"]["from_the_future"] = {"a": 1}
-    status, _, raw = await subject.ask("POST", "/v2/replicas", msgspec.json.encode(asked))
+    status, _, raw = await subject.ask("POST", "/v3/replicas", msgspec.json.encode(asked))
     expect(status, 200, f"the status ({raw.decode(errors='replace')})")
     await subject.client.delete(spec.replica_id)
 
@@ -432,7 +433,7 @@ async def labels(subject: Subject) -> None:
     await subject.client.delete(spec.replica_id)
 
 
-@rule("follow")
+@rule("capture")
 async def follow(subject: Subject) -> None:
     """A program that keeps data starts only once they are laid, also from files that lie ready. Its follower answers marks, compares by hash with whoever comes
     anew, and says when the program has ended. The folder outlives the replica, and goes only if that is asked for."""
@@ -624,7 +625,7 @@ async def slow_readers(subject: Subject) -> None:
     """A follower that does not read holds up nobody, and a quiet stream sends empty lines to show that it lives."""
     spec = subject.spec()
     await subject.ready(spec)
-    url = f"http://environment/v2/replicas/{spec.replica}/logs?follow=1"
+    url = f"http://environment/v3/replicas/{spec.replica}/logs?follow=1"
     async with (
         aiohttp.ClientSession(connector=aiohttp.UnixConnector(subject.handshake.socket)) as session,
         session.get(url) as response,

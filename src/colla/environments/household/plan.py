@@ -248,7 +248,7 @@ def stop_signal(program: Program) -> int:
 
 
 def _refused(why: str) -> Exception:
-    return fault("household_malformed", f"{why}.", "Change its Compose file, and deploy again.")
+    return fault("pod_malformed", f"{why}.", "Change its Compose file, and deploy again.")
 
 
 # -- what the engine is asked for -----------------------------------------------------------------------------

@@ -6,6 +6,7 @@ from colla.client import types
 from colla.core.members.history import gone_with, history
 from colla.core.node import Core
 from colla.core.services.catalogue import may_change
+from colla.model import legacy_names
 from colla.model.ids import NodeId
 from colla.node.api.passes import pass_history
 from colla.node.api.routes import Call, Routes
@@ -23,7 +24,9 @@ async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
 
     def line(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditLine:
         computer = roster.called.get(author) or call.core.node_name(author)
-        return types.AuditLine(min(max(at_ms, 0), MOMENT_MS_MAX) / 1000, kind, text, computer)
+        return types.AuditLine(
+            min(max(at_ms, 0), MOMENT_MS_MAX) / 1000, legacy_names.EVENT_KINDS[kind], text, computer
+        )
 
     lines = [line(fact.record.stamp.wall_ms, fact.author, *told) for fact, *told in history(roster)]
     lines += [

@@ -33,6 +33,7 @@ from colla.core.talk.letters import (
     MessagesFound,
     SendMessage,
 )
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, parse_hex
 from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
@@ -182,7 +183,7 @@ def _event(call: Call[Any], event: FoundEvent) -> types.EventReport:
         member=core.member_name(event.member),
         computer=core.node_name(event.author),
         data=_json(event.data),
-        kind=event.kind,
+        kind=legacy_names.EVENT_KINDS[event.kind],
         text=event.text,
         service=core.shown_name(service) if service is not None else event.service.hex(),
         about_computer=core.node_name(event.about_node) if event.about_node else "",
@@ -190,7 +191,7 @@ def _event(call: Call[Any], event: FoundEvent) -> types.EventReport:
     )
 
 
-@routes.post("subscribers/{name}/taken", "not_found")
+@routes.post("subscribers/{name}/ack", "not_found")
 async def _taken(call: Call[types.TakenRequest]) -> types.SubscriberReport:
     """The subscriber has taken all events up to a place."""
     subscriber: Subscriber = await call.ask(TakeEvents(call.path["name"], call.body.place))

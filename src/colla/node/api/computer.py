@@ -73,7 +73,7 @@ async def _doctor(call: Call[None]) -> tuple[types.DoctorLine, ...]:
     return tuple(_doctor_lines(call.node))
 
 
-@routes.get("notices")
+@routes.get("node/events")
 async def _notices(call: Call[types.NoticesQuery]) -> AsyncIterator[types.NoticeReport]:
     """What happened on this node since a moment; then, unless it shall end there, what happens, as it happens."""
     body = call.body
@@ -110,7 +110,7 @@ async def _leave(call: Call[types.LeaveRequest]) -> types.Done:
     return types.Done()
 
 
-@routes.post("shut-down")
+@routes.post("shutdown")
 async def _shut_down(call: Call[types.ShutDownRequest]) -> types.Done:
     """Stop the node; it comes back with `colla up`."""
     call.node.keep_replicas = call.body.keep_replicas
@@ -126,7 +126,7 @@ async def _environments(call: Call[None]) -> tuple[types.EnvironmentReport, ...]
     return tuple(_environment(call.node, kind, programs.get(kind, ())) for kind in kinds)
 
 
-@routes.post("environments", "bad_program", "kind_taken", "too_many_programs")
+@routes.post("environments", "bad_program", "kind_taken", "too_many_environments")
 async def _attach(call: Call[types.AttachRequest]) -> types.EnvironmentReport:
     """Attach the environment that a command starts, and give its kind from now on."""
     command = tuple(call.body.command)

@@ -28,6 +28,7 @@ from colla.core.services.requests import (
     Written,
 )
 from colla.core.services.secrets import open_value, unwrap_own
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.keeping import Branch, DataStatus, SeatContents, SeatStatus
@@ -49,8 +50,8 @@ NAME_STEM_MAX: Final = 55
 """Leaves room in a service's name for `-old` and a number."""
 
 routes = Routes()
-_READING = ("not_found", "keeps_nothing", "not_allowed", "unreachable", "bad_data", "object_lost")
-_REPLACING = (*_READING, "no_pen", *WRITE_ERRORS)
+_READING = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
+_REPLACING = (*_READING, "no_primary", *WRITE_ERRORS)
 
 
 class Found(NamedTuple):
@@ -63,7 +64,7 @@ class Found(NamedTuple):
 
 def _keeps(service: Service) -> Keeps:
     if service.specification.keeps is None:
-        raise CollaError("keeps_nothing", f"{service.name} keeps no folder.", "Deploy it with --keep FOLDER.")
+        raise CollaError("no_volume", f"{service.name} keeps no folder.", "Deploy it with --keep FOLDER.")
     return service.specification.keeps
 
 
@@ -139,7 +140,7 @@ async def _set_secrets(call: Call[Any], service: Service, values: Mapping[str, s
 # -- looking --------------------------------------------------------------------------------------------------
 
 
-@routes.get("services/{name}/data", "not_found", "keeps_nothing")
+@routes.get("services/{name}/volume", "not_found", "no_volume")
 async def _data(call: Call[None]) -> types.DataReport:
     """Where the data of a service are, how far copies are behind, its history and branches."""
     core, service = call.core, call.service()
@@ -175,7 +176,7 @@ async def _data(call: Call[None]) -> types.DataReport:
             )
             for name, (nodes, one) in _branches(status).items()
         ),
-        capture=capture.name,
+        capture=legacy_names.CAPTURE_MODES[capture.name],
         capture_why=capture.text,
         trouble=status.trouble,
         advice=(*status.advice, *filter(None, [capture.trouble])),
@@ -189,7 +190,7 @@ def _seat_report(call: Call[Any], status: DataStatus, seat: SeatStatus) -> types
     contents = seat.contents or SeatContents()
     return types.SeatReport(
         computer=call.core.node_name(seat.node),
-        role=seat.role,
+        role=legacy_names.VOLUME_ROLES[seat.role],
         here=seat.contents is not None,
         has_data=contents.position.number > 0,
         newest=seat.node == next(iter(_having(status)), None),
@@ -218,7 +219,7 @@ def _lacks(status: DataStatus, dead: NodeId) -> str:
     enough = status.writes == "available" or rules.is_enough(
         Seating(voters=voters, witness=witness, writes=status.writes), left
     )
-    return "" if enough else "seats"
+    return "" if enough else "quorum"
 
 
 async def forecast_with_data(
@@ -232,14 +233,14 @@ async def forecast_with_data(
         lacks = _lacks(status, dead)
         staying = () if lacks else (name(status.holder),)
         return types.ForecastReport(
-            call.core.shown_name(service), staying, lacks=lacks, data="" if lacks else "safe"
+            call.core.shown_name(service), staying, lacks=lacks, data="" if lacks else "none"
         )
     if lacks := _lacks(status, dead) or said.lacks:
         return types.ForecastReport(said.service, lacks=lacks)
     heirs = _heirs(status, dead)
-    late = "behind" if min(seat.behind_s for seat in heirs) > MOMENT_S else "moment"
+    late = "replication_lag" if min(seat.behind_s for seat in heirs) > MOMENT_S else "last_writes"
     takers = tuple(name(seat.node) for seat in heirs if name(seat.node) in said.takers)
-    return replace(said, takers=takers or said.takers, data="safe" if status.writes == "consistent" else late)
+    return replace(said, takers=takers or said.takers, data="none" if status.writes == "consistent" else late)
 
 
 def _cut_report(cut: Cut, number: int) -> types.CutReport:
@@ -248,7 +249,7 @@ def _cut_report(cut: Cut, number: int) -> types.CutReport:
     return types.CutReport(cut.name, note.at_s, note.occasion, note.version, cut.named.size_bytes, since)
 
 
-@routes.get("bin")
+@routes.get("trash")
 async def _bin(call: Call[None]) -> tuple[types.BinnedReport, ...]:
     """The services that were removed and whose data are still kept: activating one brings it back."""
     core = call.core
@@ -280,7 +281,7 @@ async def _holder(call: Call[Any], service: Service) -> NodeId:
         if time.monotonic() > until_s:
             text = f"No computer can write the data of {service.name} now: {status.trouble or 'none has taken the pen'}."
             raise CollaError(
-                "no_pen", text, f"`colla data {service.name}` and `colla why {service.name}` say more."
+                "no_primary", text, f"`colla data {service.name}` and `colla why {service.name}` say more."
             )
         await asyncio.sleep(PEN_LOOK_S)
     return status.holder
@@ -300,7 +301,7 @@ async def _replace(call: Call[Any], service: Service, source: Found | Tree) -> s
     return reply.name
 
 
-@routes.post("services/{name}/data/restore", *_REPLACING)
+@routes.post("services/{name}/volume/restore", *_REPLACING)
 async def _restore(call: Call[types.RestoreRequest]) -> types.RestoredAnswer:
     """Let a service go on from a cut or a branch; what it has now is kept."""
     service = _own(call)
@@ -312,7 +313,7 @@ async def _restore(call: Call[types.RestoreRequest]) -> types.RestoredAnswer:
     return await _restored(call, service, found, secrets)
 
 
-@routes.post("services/{name}/data/import", "bad_archive", "too_large", *_REPLACING)
+@routes.post("services/{name}/volume/import", "bad_archive", "too_large", *_REPLACING)
 async def _import(call: Call[types.ImportRequest]) -> types.RestoredAnswer:
     """Let a service go on from a tar on this computer, with the secrets in it; what it has now is kept."""
     from colla.node.history.archive import Archive
@@ -324,7 +325,7 @@ async def _import(call: Call[types.ImportRequest]) -> types.RestoredAnswer:
         if archive.size_bytes > keeps.bytes_max:
             text = f"The archive holds {archive.size_bytes} bytes; {service.name} may keep {keeps.bytes_max}."
             raise CollaError(
-                "too_large", text, "Raise `bytes_max` under [keeps] in its colla.toml, and deploy it."
+                "too_large", text, "Raise `size` under [volume] in its colla.toml, and deploy it."
             )
         return await _restored(call, service, archive.tree(), archive.secrets)
 
@@ -362,7 +363,7 @@ def _before_update(call: Call[Any], service: Service) -> Cut | None:
     return next((cut for cut in updates if before and cut.note.version == before.version), None)
 
 
-@routes.post("services/{name}/rollback", "no_version", "no_cut", "not_owner", *_REPLACING)
+@routes.post("services/{name}/rollback", "no_version", "no_snapshot", "not_owner", *_REPLACING)
 async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer:
     """Bring back the version before the last update, and perhaps the data of then."""
     core, service = call.core, _own(call) if call.body.data else call.service()
@@ -375,7 +376,7 @@ async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer
         if cut is None:
             hint = f"Roll back without --data, and choose a state: colla data {name}"
             raise CollaError(
-                "no_cut", f"The history of {name} has no cut from just before that update.", hint
+                "no_snapshot", f"The history of {name} has no cut from just before that update.", hint
             )
         await call.node.historian.index(cut)
         await _holder(call, service)
@@ -395,7 +396,7 @@ async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer
 # -- taking away, and looking into ----------------------------------------------------------------------------
 
 
-@routes.post("services/{name}/data/export", "target_exists", "folder_missing", "disk_full", *_READING)
+@routes.post("services/{name}/volume/export", "target_exists", "directory_missing", "disk_full", *_READING)
 async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
     """Write the data of a service, with its secrets, to a plain tar on this computer."""
     from colla.node.history.archive import write_archive
@@ -409,7 +410,7 @@ async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
     return types.ExportedAnswer(str(target), files, size_bytes, tuple(secrets), missing)
 
 
-@routes.post("services/{name}/data/open", "name_taken", "bad_name", *_REPLACING)
+@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_REPLACING)
 async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
     """Run a cut or a branch as a service of its own, which is private and reaches nothing."""
     core, historian, service = call.core, call.node.historian, _own(call)
@@ -438,11 +439,11 @@ async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
     return types.WrittenAnswer(beside.id.hex(), name, written.copies, created=True)
 
 
-@routes.delete("services/{name}/data/{state}", *_READING, *WRITE_ERRORS)
+@routes.delete("services/{name}/snapshots/{id}", *_READING, *WRITE_ERRORS)
 async def _drop(call: Call[None]) -> types.Done:
     """Delete a branch, or a cut, for good."""
     service = _own(call)
-    found = await _find(call, service, call.path["state"])
+    found = await _find(call, service, call.path["id"])
     if found.cut:
         await call.node.files.remove(found.cut.named.path, replace=True)
     elif branch := _branches(await _status(call, service)).get(found.name):
@@ -452,7 +453,12 @@ async def _drop(call: Call[None]) -> types.Done:
 
 
 @routes.post(
-    "services/{name}/data/take-over", "not_found", "keeps_nothing", "not_owner", "no_need", *WRITE_ERRORS
+    "services/{name}/volume/failover",
+    "not_found",
+    "no_volume",
+    "not_owner",
+    "failover_not_needed",
+    *WRITE_ERRORS,
 )
 async def _take_over(call: Call[types.TakeOverRequest]) -> types.WrittenAnswer:
     """Let a service go on from what one computer has, without the seats that are away."""
@@ -462,7 +468,7 @@ async def _take_over(call: Call[types.TakeOverRequest]) -> types.WrittenAnswer:
     status, name = await _status(call, service), core.shown_name(service)
     if status.holder and not status.trouble:
         text = f"{name} is written on {core.node_name(status.holder)}: there is nothing to take over."
-        raise CollaError("no_need", text, "To move it away, run `colla drain` there.")
+        raise CollaError("failover_not_needed", text, "To move it away, run `colla drain` there.")
     if node not in core.setting.executors_for(service.id):
         text = f"{core.node_name(node)} is not here, or may not run {name}."
         raise CollaError("not_found", text, f"`colla data {name}` shows who has its data.")

@@ -49,7 +49,7 @@ routes = Routes()
 async def before_inviting(node: NodeParts, introducer: str) -> None:
     """Wait until it is known where this node can be reached; with `introducer` (a URL, or `none`), choose that from now on.
 
-    Raises `CollaError("bad_introducer")`, and then the choice is as it was.
+    Raises `CollaError("bad_external_relay")`, and then the choice is as it was.
     """
     await node.router.asked()
     if introducer == "none":
@@ -58,7 +58,9 @@ async def before_inviting(node: NodeParts, introducer: str) -> None:
         url = await relay_outside(introducer)
         if url is None or len(RELAY_PREFIX + url) > ADDRESS_CHARS_MAX:
             hint = "Name an iroh relay as https://NAME, and see that this computer is online."
-            raise CollaError("bad_introducer", f"{introducer!r} is no URL of a place of the Internet.", hint)
+            raise CollaError(
+                "bad_external_relay", f"{introducer!r} is no URL of a place of the Internet.", hint
+            )
         before = node.settings.now.introducer
         node.settings.change(introducer=relay_url(introducer))
         for _ in range(int(INTRODUCER_WAIT_S / LOOK_S)):
@@ -68,8 +70,10 @@ async def before_inviting(node: NodeParts, introducer: str) -> None:
         node.settings.change(introducer=before)
         if members_relays(node):
             text = "This computer waits at one relay only, and a member gives one."
-            raise CollaError("bad_introducer", text, "Invite without an introducer.")
-        raise CollaError("bad_introducer", f"No relay at {url} lets this computer in.", "Try another one.")
+            raise CollaError("bad_external_relay", text, "Invite without an introducer.")
+        raise CollaError(
+            "bad_external_relay", f"No relay at {url} lets this computer in.", "Try another one."
+        )
 
 
 def with_ways(node: NodeParts, text: str) -> str:
@@ -98,7 +102,7 @@ def outlook(node: NodeParts) -> str:
     )
 
 
-@routes.post("answer-line", "bad_line", "no_way")
+@routes.post("connect-back", "bad_connect_back_code", "no_route")
 async def _answer_line(call: Call[types.AnswerLineRequest]) -> types.AnswerLineAnswer:
     """Dial the joiner who sent this line back, until it has joined with its ticket."""
     joiner, addresses = read_line(call.body.line)
@@ -109,24 +113,24 @@ async def _answer_line(call: Call[types.AnswerLineRequest]) -> types.AnswerLineA
             await asyncio.sleep(LOOK_S)
         elif linked:
             text = "Their computer answered, but has not joined."
-            raise CollaError("no_way", text, "Their `colla join` says why.")
+            raise CollaError("no_route", text, "Their `colla join` says why.")
         else:
             hint = (
                 "If their `colla join` still runs, your routers keep you apart: allow UPnP or PCP in one of them,"
                 f" or make a new ticket with {INTRODUCER_COMMAND}."
             )
-            raise CollaError("no_way", f"Nobody answered at {', '.join(addresses)}.", hint)
+            raise CollaError("no_route", f"Nobody answered at {', '.join(addresses)}.", hint)
     return types.AnswerLineAnswer(info.name)
 
 
 def read_line(line: str) -> tuple[NodeId, tuple[str, ...]]:
-    """Whom to dial, and where; chats may have broken the line. Raises `CollaError("bad_line")`."""
+    """Whom to dial, and where; chats may have broken the line. Raises `CollaError("bad_connect_back_code")`."""
     found = re.fullmatch(r"(?:collaconnect)?([0-9a-f]{64})@(.+)", re.sub(r"""[\s'"`‘’]""", "", line))
     addresses = tuple(found[2].split(",")) if found else ()
     targets = sort_targets(addresses)
     if not found or not len(targets.numeric) + len(targets.names) == len(addresses) <= LINE_ADDRESSES_MAX:
         hint = "Copy all of it again, and nothing else: it begins with `colla connect`."
-        raise CollaError("bad_line", "This is not a line as `colla join` shows it.", hint)
+        raise CollaError("bad_connect_back_code", "This is not a line as `colla join` shows it.", hint)
     return NodeId(bytes.fromhex(found[1])), addresses
 
 

@@ -26,6 +26,7 @@ from colla.core.members.requests import (
 from colla.core.members.resolution import TicketStanding
 from colla.core.members.tickets import fate, read_ticket
 from colla.core.services.requests import AdoptService, ModifyService, NameDelegates, Written
+from colla.model import legacy_names
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
@@ -137,7 +138,7 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
         node=info.id.hex(),
         name=info.name,
         member=owner.name if owner is not None else "",
-        phase=PresencePhase.PRESENT.value if me else phase.value,
+        phase=legacy_names.NODE_STATUSES[(PresencePhase.PRESENT if me else phase).value],
         me=me,
         since_s=since_s,
         agents=tuple(agent.value for agent in contribution.agents),
@@ -155,14 +156,14 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
 
 
 @routes.post(
-    "invite",
+    "invites",
     "not_allowed",
     "not_found",
     "bad_role",
     "bad_uses",
     "bad_expiry",
     "no_address",
-    "bad_introducer",
+    "bad_external_relay",
     *WRITE_ERRORS,
 )
 async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
@@ -263,7 +264,7 @@ async def _retire_computer(call: Call[types.ReasonRequest]) -> types.ChangedAnsw
     return await _change(call, RetireComputer(call.computer(call.path["name"]), call.body.reason))
 
 
-@routes.get("tickets")
+@routes.get("invites")
 async def _tickets(call: Call[None]) -> tuple[types.TicketReport, ...]:
     """All tickets."""
     found = [_report(call, *entry) for entry in call.core.membership.tickets()]
@@ -291,7 +292,7 @@ def _report(call: Call[Any], author: NodeId, ticket: bytes, standing: TicketStan
     )
 
 
-@routes.delete("tickets/{id}", *_CHANGING, "no_change")
+@routes.delete("invites/{id}", *_CHANGING, "no_change")
 async def _revoke(call: Call[None]) -> types.ChangedAnswer:
     """Let the ticket whose id begins so admit nobody any more."""
     start = call.path["id"].lower()

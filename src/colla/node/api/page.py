@@ -13,13 +13,13 @@ CODE_BYTES_MAX = 2000
 routes = Routes()
 
 
-@routes.post("page/entrance")
+@routes.post("dashboard/login-link")
 async def _entrance(call: Call[None]) -> types.EntranceReport:
     """Get an address of the page that lets a browser in which does not run as the member."""
     return types.EntranceReport("", call.node.gateway.entrance(), not system_tells())
 
 
-@routes.post("page/code", "too_long")
+@routes.post("qr", "too_long")
 async def _code(call: Call[types.CodeRequest]) -> types.CodeReport:
     """Draw a text as a QR code."""
     # Nobody else needs it, and it takes a while to import.

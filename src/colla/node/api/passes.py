@@ -20,13 +20,13 @@ ID_CHARS_MIN = 6
 routes = Routes()
 
 
-@routes.get("passes")
+@routes.get("tokens")
 async def _list(call: Call[None]) -> tuple[types.PassReport, ...]:
     """All passes that were given in the group, oldest first."""
     return tuple(_report(call.core, one) for one in call.core.passes.every(now()))
 
 
-@routes.post("passes", "bad_pass", "not_found", "not_a_member", *WRITE_ERRORS)
+@routes.post("tokens", "bad_token", "not_found", "not_a_member", *WRITE_ERRORS)
 async def _give(call: Call[types.PassRequest]) -> types.PassAnswer:
     """Give a pass, with which a phone or a visitor uses services in this member's name."""
     services = tuple(replace(call, path={"name": name}).service().id for name in call.body.services)
@@ -38,7 +38,7 @@ async def _give(call: Call[types.PassRequest]) -> types.PassAnswer:
     return types.PassAnswer(_report(call.core, _find(call.core, key.public.hex())), password, link, addresses)
 
 
-@routes.delete("passes/{id}", "not_found", "bad_pass", "not_a_member", *WRITE_ERRORS)
+@routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
 async def _revoke(call: Call[None]) -> types.PassRevokedAnswer:
     """Revoke a pass: by the beginning of its id, or one of this member's by its name."""
     found = _find(call.core, call.path["id"])
@@ -54,7 +54,7 @@ def _find(core: Core, text: str) -> Pass:
     if not found:
         raise CollaError("not_found", f"You have no valid pass called {text!r}, and none has that id.", hint)
     if len({one.id for one in found}) > 1:
-        raise CollaError("bad_pass", f"{text!r} fits several passes.", hint)
+        raise CollaError("bad_token", f"{text!r} fits several passes.", hint)
     return found[0]
 
 
@@ -72,13 +72,13 @@ def pass_history(core: Core) -> Iterator[tuple[Record, str, str]]:
         which = f"the pass {short(one.id)} ({report.name})"
         yield (
             one.record,
-            "pass_given",
+            "token_created",
             f"{report.member} gave {which} for {', '.join(report.services) or 'all services'}",
         )
         if one.revocation is not None:
             writer = core.membership.writer(one.revocation)
             yield (
                 one.revocation,
-                "pass_revoked",
+                "token_revoked",
                 f"{core.member_name((writer or one).member)} revoked {which}",
             )

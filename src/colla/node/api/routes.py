@@ -37,6 +37,7 @@ from colla.core.node import Contributed, Core
 from colla.model.contribution import Contribution
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
+from colla.model.public_json import decode_public, encode_public, public_schemas
 from colla.model.service import Service
 from colla.node.attached_programs import AttachedPrograms
 from colla.node.bundle_door import BundleDoor
@@ -334,14 +335,14 @@ async def _asked(route: Route[Any, Any], request: web.BaseRequest) -> Any:
     if route.request is None:
         return None
     if route.in_query:
-        known = route.request.__struct_fields__
+        known = route.request.__struct_encode_fields__
         for name in request.query:
             # Nobody sees what a misspelt name of a query leaves out.
             if name not in known:
                 hint = f"It has these: {', '.join(known)}."
                 raise CollaError("bad_request", f"The query has no {name!r}.", hint)
         return msgspec.convert(dict(request.query), route.request, strict=False)
-    return msgspec.json.decode(await request.read() or b"{}", type=route.request)
+    return decode_public(await request.read() or b"{}", route.request)
 
 
 async def _stream(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
@@ -370,12 +371,12 @@ async def _stream(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.S
 async def _tell(response: web.StreamResponse, values: AsyncIterator[Any], begun: asyncio.Event) -> None:
     async for value in values:
         await begun.wait()
-        await response.write(msgspec.json.encode(value) + b"\n")
+        await response.write(encode_public(value) + b"\n")
 
 
 def _json(value: Any, status: int = 200, headers: Any = None) -> web.Response:
     allow = {"Allow": headers["Allow"]} if headers and "Allow" in headers else None
-    body = msgspec.json.encode(value)
+    body = encode_public(value)
     return web.Response(body=body, status=status, content_type="application/json", headers=allow)
 
 
@@ -396,7 +397,7 @@ def document(routes: Sequence[Route[Any, Any]]) -> dict[str, Any]:
     kinds: list[Any] = [types.ApiError]
     for route in routes:
         kinds += [route.answer] if route.request is None else [route.answer, route.request]
-    schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    schemas, components = public_schemas(kinds, "#/components/schemas/{name}")
     schema_of = {str(kind): schema for kind, schema in zip(kinds, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:

@@ -29,6 +29,7 @@ from colla.core.services.requests import (
     SetSecrets,
     Written,
 )
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.keeping import DataStatus
@@ -51,7 +52,7 @@ from colla.node.runner import now
 
 NOTHING_EXECUTED: Final = "static"
 """The kind of environment of which no program could read a secret."""
-ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "computer:"
+ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "node:"
 """The words in which people say who may run a service."""
 ROOM_ASKED_MAX: Final = 32
 """With more computers than these, nobody is told beforehand that none has room."""
@@ -133,7 +134,7 @@ def _runs_on_of(call: Call[Any], words: tuple[str, ...]) -> RunsOn:
     if words == (ANY,):
         return RunsOn()
     if ANY in words or not 1 <= len(words) <= NAMED_MAX:
-        hint = f"Name 1 to {NAMED_MAX} members and computers, as in `ben computer:attic`; or say `mine`, or `any` alone."
+        hint = f"Name 1 to {NAMED_MAX} members and computers, as in `ben node:attic`; or say `mine`, or `any` alone."
         raise CollaError("bad_runs_on", "That does not say who may run the service.", hint)
     members, nodes = set(), set()
     for word in words:
@@ -172,7 +173,12 @@ async def _why(call: Call[types.WhyRequest]) -> types.WhyReport:
             error.code, text, "Try again in a few seconds; `colla status` shows who is here."
         ) from error
     lines = tuple(
-        types.WhyLineReport(core.node_name(NodeId(line.node)), line.verdict, line.reason, line.score)
+        types.WhyLineReport(
+            core.node_name(NodeId(line.node)),
+            legacy_names.PLACEMENT_STATUSES[line.verdict],
+            line.reason,
+            line.score,
+        )
         for line in found.lines
     )
     return types.WhyReport(
@@ -217,7 +223,7 @@ async def _failures(call: Call[Any], service: Service, found: Explanation) -> tu
     return tuple(sorted(reports, key=lambda report: -report.age_s))
 
 
-@routes.post("room", "no_room")
+@routes.post("placement-check", "no_capacity")
 async def check_room(call: Call[types.RoomRequest]) -> types.Done:
     """Find out whether a computer that is here would take a service, before its files are stored."""
     core, setting, me = call.core, call.core.setting, call.core.setting.member()
@@ -282,13 +288,13 @@ async def _masters_say(call: Call[None], dead: NodeId) -> tuple[types.ForecastRe
         for node, share in one.takers:
             asked[node] = asked.get(node, 0.0) + share / len(one.takers)
     return tuple(
-        types.ForecastReport(service.name, lacks="answer")
+        types.ForecastReport(service.name, lacks="no_response")
         if one is None
         else types.ForecastReport(
             service.name,
             staying=tuple(sorted(map(core.node_name, one.staying))),
             takers=tuple(core.node_name(node) for node, _ in one.takers),
-            lacks=one.lacks,
+            lacks=legacy_names.FORECAST_BLOCKERS[one.lacks],
             crowded=bool(one.takers) and all(round(asked[node], 6) > 1 for node, _ in one.takers),
         )
         for service, one in zip(there, forecasts, strict=True)
@@ -334,7 +340,7 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
 
 
 @routes.post(
-    "services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", "in_the_bin", *_WRITING
+    "services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", "in_trash", *_WRITING
 )
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     """Create a service, or modify the one of this name that the member owns."""
@@ -360,7 +366,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
     if existing.binned_ms:
         name = existing.name
         hint = f"Bring it back first (`colla activate {name}`), or erase it to begin anew (`colla eliminate {name} --erase`)."
-        raise CollaError("in_the_bin", f"{name} is in the bin, with its data.", hint)
+        raise CollaError("in_trash", f"{name} is in the bin, with its data.", hint)
     warning = ""
     if (
         existing.specification.keeps
@@ -385,14 +391,19 @@ def _keeps(
     said, before = specification.keeps, existing.specification.keeps if existing else None
     if said is None:
         return before
-    unsaid = [name for name in ("writes", "seats", "bytes_max") if name in call.body.keeps_unsaid]
+    unsaid = call.body.keeps_unsaid
     if before is not None:
         added = [
             one for one in said.folders if not any(f"{one}/".startswith(f"{old}/") for old in before.folders)
         ]
-        as_before = {name: getattr(before, name) for name in unsaid}
-        return msgspec.structs.replace(said, folders=(*before.folders, *added), **as_before)
-    return msgspec.structs.replace(said, writes=None) if "writes" in unsaid else said
+        return Keeps(
+            folders=(*before.folders, *added),
+            writes=before.writes if "consistency" in unsaid else said.writes,
+            seats=before.seats if "replicas" in unsaid else said.seats,
+            ignore=said.ignore,
+            bytes_max=before.bytes_max if "max_size_bytes" in unsaid else said.bytes_max,
+        )
+    return msgspec.structs.replace(said, writes=None) if "consistency" in unsaid else said
 
 
 @routes.post("services/{name}/activate", *_WRITING)
@@ -439,7 +450,7 @@ async def _eliminate(call: Call[types.EliminateRequest]) -> types.WrittenAnswer:
     return types.WrittenAnswer(service.id.hex(), name, written.copies)
 
 
-@routes.post("services/{name}/entrance", "not_found")
+@routes.post("services/{name}/login-link", "not_found")
 async def _entrance(call: Call[None]) -> types.EntranceReport:
     """Get an address that lets a browser in which does not run as the member."""
     name = call.core.shown_name(call.service())

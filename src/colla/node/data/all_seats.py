@@ -185,7 +185,7 @@ class Data:
                 if ancestors and ancestors[-1] != seat.head.position:
                     # It was ruined since the core looked: under the new ballot, nothing would outweigh all.
                     raise CollaError(
-                        "data_damaged",
+                        "volume_corrupt",
                         "This computer's copy of the data is not what it was.",
                         "Check its disk.",
                     )
@@ -312,7 +312,7 @@ class Data:
     async def confirmed(self, service: ServiceId, replica: ReplicaId) -> None:
         """Wait until all that the program has committed by now is confirmed, and the door is open; for as long as the upload takes.
 
-        Raises `CollaError("data_closed")` with the reason, as the end of a sentence: what was read from the program must not leave then.
+        Raises `CollaError("volume_unavailable")` with the reason, as the end of a sentence: what was read from the program must not leave then.
         """
         following = self._followings.get(replica)
         if following and following.seat.service == service:
@@ -389,7 +389,7 @@ def _spare_live(seat: Seat) -> None:
             f"The copy of its data on this computer was damaged. What its program had last is in {spared}: "
             "pack the folders in there with tar, for `colla data restore --from`."
         )
-        seat.around.tell(Notice("data_damaged", text, seat.service))
+        seat.around.tell(Notice("volume_corrupt", text, seat.service))
 
 
 async def _serve(
@@ -440,7 +440,7 @@ async def _stage(seat: Seat, staged: Store, whole: AsyncIterable[Change]) -> Ver
     async def written() -> None:
         await seat.run(partial(staged.write, portion, seat.room_bytes))
         if 0 < bytes_max < staged.open_version.tally.size_bytes:
-            hint = "Raise `bytes_max` in [keeps] and deploy again."
+            hint = "Raise `size` in [volume] and deploy again."
             raise CollaError("too_large", "These data are more than the service may keep.", hint)
 
     try:
@@ -454,7 +454,7 @@ async def _stage(seat: Seat, staged: Store, whole: AsyncIterable[Change]) -> Ver
         await written()
     except Malformed as error:
         raise CollaError(
-            "bad_data", f"These data cannot be kept: {error}.", "Nothing was changed."
+            "bad_volume_data", f"These data cannot be kept: {error}.", "Nothing was changed."
         ) from error
     return await seat.run(partial(staged.seal, NOWHERE))
 
@@ -492,7 +492,7 @@ def _spare_name() -> str:
 
 def _fenced() -> CollaError:
     return CollaError(
-        "no_pen",
+        "no_primary",
         "The right to write these data has changed hands meanwhile.",
         "Look at `colla data`, then repeat.",
     )

@@ -129,7 +129,7 @@ class Following:
         )
         if self._marked < mark and not self._ended:
             why = "its program ended before what it wrote was kept"
-            raise CollaError("data_closed", self._problem if self._refused >= mark else why)
+            raise CollaError("volume_unavailable", self._problem if self._refused >= mark else why)
         number = self._rests_on
         await at_the_door(seat, self._upheavals, lambda: seat.door.confirmed >= number and not self.closed())
         if number > self._answered:
@@ -258,7 +258,7 @@ class Following:
             # An honest follower stops at the limit; but within a batch a file may come before the one goes that it replaces.
             allowed = max(bytes_max, head.tally.size_bytes) * (2 if isinstance(batch[-1], Change) else 1)
             if bytes_max and tally.size_bytes > allowed:
-                raise Malformed("it is more than `bytes_max` in [keeps] allows")
+                raise Malformed("it is more than `size` in [volume] allows")
             if isinstance(batch[-1], Change):
                 return head
             if tally == head.tally:
@@ -290,11 +290,11 @@ class Following:
         around = self.seat.around
         if around.boot_s() - self._noticed_s >= NOTICE_EVERY_S:
             self._noticed_s = around.boot_s()
-            around.tell(Notice("data_trouble", text, self.seat.service))
+            around.tell(Notice("volume_capture_failed", text, self.seat.service))
 
 
 async def at_the_door(seat: Seat, upheavals: int, true: Callable[[], bool]) -> None:
-    """Wait until that holds. Raises `CollaError("data_closed")` if the pen is lost first, or the door stays closed."""
+    """Wait until that holds. Raises `CollaError("volume_unavailable")` if the pen is lost first, or the door stays closed."""
     why, closed_s = "", 0
 
     def decided() -> bool:
@@ -309,4 +309,4 @@ async def at_the_door(seat: Seat, upheavals: int, true: Callable[[], bool]) -> N
         if closed_s >= CLOSED_S_MAX:
             why = closed
     if why:
-        raise CollaError("data_closed", why)
+        raise CollaError("volume_unavailable", why)

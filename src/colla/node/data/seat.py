@@ -175,7 +175,7 @@ class Seat:
             except PageDamaged as damage:
                 if damage.page == mended or not await self._mend(damage.page):
                     if not self.unmended:
-                        self.around.tell(Notice("data_damaged", str(damage), self.service))
+                        self.around.tell(Notice("volume_corrupt", str(damage), self.service))
                     self.unmended += 1
                     self.stir()
                     raise
@@ -431,7 +431,7 @@ class Seat:
         if self.role == "writes" and (bytes_max := self.around.bytes_max(self.service)):
             share = self.head.tally.size_bytes / bytes_max
             if share >= NEARLY_FULL and not self._warned:
-                self.around.tell(Notice("data_nearly_full", nearly_full(share), self.service))
+                self.around.tell(Notice("volume_nearly_full", nearly_full(share), self.service))
             self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
 
     async def _keep_verifying(self) -> None:

@@ -132,7 +132,7 @@ class PageDamaged(CollaError):
 
     def __init__(self, page: PageName) -> None:
         super().__init__(
-            "data_damaged",
+            "volume_corrupt",
             f"A page of {page[0].decode(errors='replace')[-200:]!r} is damaged on this disk, and no other copy that is here has it.",
             "Start the other computers that keep the data, or go back with `colla data restore`.",
         )
@@ -144,7 +144,7 @@ class Ruined(CollaError):
 
     def __init__(self, why: object) -> None:
         super().__init__(
-            "data_damaged", f"This computer's copy of the data is damaged ({why}).", "Check its disk."
+            "volume_corrupt", f"This computer's copy of the data is damaged ({why}).", "Check its disk."
         )
 
 

@@ -119,7 +119,7 @@ def _head(entry: Entry, *, is_first: bool) -> bytes:
 async def write_archive(
     target: Path, tree: Tree, secrets: Mapping[str, str], folders: Sequence[str]
 ) -> tuple[int, int]:
-    """How many files it has, and its length in bytes. Raises `CollaError`: `target_exists`, `bad_data`, and as `disk_errors`."""
+    """How many files it has, and its length in bytes. Raises `CollaError`: `target_exists`, `bad_volume_data`, and as `disk_errors`."""
     _check_free(target)
     with disk_errors(target), tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as folder:
         unfinished = Path(folder) / "archive"
@@ -148,7 +148,7 @@ def _check_free(target: Path) -> None:
             "target_exists", f"{target} exists already.", "Name another file, or move that one away."
         )
     if not target.parent.is_dir():
-        raise CollaError("folder_missing", f"There is no folder {target.parent}.", "Check its path.")
+        raise CollaError("directory_missing", f"There is no folder {target.parent}.", "Check its path.")
 
 
 class _Member(tarfile.TarInfo):

@@ -21,6 +21,7 @@ from colla.core.node import Core
 from colla.core.services.catalogue import may_change
 from colla.environments.bridge import changes
 from colla.environments.bridge.changes import Change, Entry, Pages
+from colla.model import legacy_names
 from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.keeping import Count
@@ -100,7 +101,9 @@ class Talk:
                 _DECODER, FRAME_BYTES_MAX if kind is Part else WORDS_BYTES_MAX
             )
             if isinstance(said, Reply) and said.error is not None:
-                raise CollaError(said.error.code, said.error.message, said.error.hint)
+                raise CollaError(
+                    legacy_names.RPC_ERROR_CODES[said.error.code], said.error.message, said.error.hint
+                )
             if not isinstance(said, kind):
                 raise ValueError("it speaks out of turn")
             return said

@@ -27,6 +27,7 @@ from colla.core.services.catalogue import may_change
 from colla.core.services.keeping.requests import DescribeData
 from colla.core.services.requests import EliminateService
 from colla.environments.bridge.changes import Change
+from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.keeping import DataStatus
@@ -174,7 +175,7 @@ class Historian:
             except CollaError as error:
                 text = f"The newest state of {service.name} is not in its history. {error}"
                 self._failed[service.id] = (note.at_s, text)
-                self._tell(Notice("history_failed", text, service.id))
+                self._tell(Notice("snapshot_failed", text, service.id))
                 return error
             finally:
                 self._waiting[service.id] -= 1
@@ -338,7 +339,9 @@ class Historian:
                 return await self._carry_out(service, errand, None if errand.state else talk.hear_tree())
             await talk.say_tree(self._tree(service.id, errand.state))
         except CollaError as error:
-            return Reply(error=ApiError(error.code, error.message, error.hint))
+            return Reply(
+                error=ApiError(legacy_names.RPC_ERROR_CODES.reversed()[error.code], error.message, error.hint)
+            )
         return Reply()
 
     async def _admit(self, asker: NodeId, errand: Errand) -> Service:

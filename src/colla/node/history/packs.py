@@ -98,7 +98,7 @@ _SECRETS = msgspec.msgpack.Decoder(Annotated[tuple[SealedSecret, ...], Meta(max_
 
 
 def encode_index(index: Index) -> bytes:
-    """Raises `CollaError("bad_data")` for one that could not be read again."""
+    """Raises `CollaError("bad_volume_data")` for one that could not be read again."""
     plain = msgspec.msgpack.encode(index)
     if len(plain) > INDEX_BYTES_MAX:
         raise unsound("they are too large for a history")
@@ -106,7 +106,7 @@ def encode_index(index: Index) -> bytes:
 
 
 def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
-    """Of a service that may keep so much; never less than is usual, since it may once have. Raises `CollaError("bad_data")`."""
+    """Of a service that may keep so much; never less than is usual, since it may once have. Raises `CollaError("bad_volume_data")`."""
     try:
         plain = _expanded(packed, INDEX_BYTES_MAX)
         header = msgspec.msgpack.decode(plain, type=FormatHeader)
@@ -114,7 +114,7 @@ def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
         outline = msgspec.msgpack.decode(plain, type=_Outline)
         blocks_max = len(outline.entries) + max(kept_bytes_max, Keeps().bytes_max) // BLOCK_BYTES
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
-            raise unsound("they are more than `bytes_max` in [keeps] allows")
+            raise unsound("they are more than `size` in [volume] allows")
         if len(outline.secrets) > SECRETS_BYTES_MAX:
             raise unsound("their secrets are too long")
         entries = tuple(Listed(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
@@ -176,7 +176,7 @@ class Packing:
         self._begin_pack()
 
     async def run(self, tree: Tree, size_bytes: int) -> Index:
-        """Of a state of about that size. Raises `CollaError`: `bad_data`, `disk_full`, and as `store`."""
+        """Of a state of about that size. Raises `CollaError`: `bad_volume_data`, `disk_full`, and as `store`."""
         async for portion in portions(tree):
             await asyncio.to_thread(self._take, portion)
             if self._offset >= max(PACK_BYTES, size_bytes // NEW_MAX):
@@ -251,7 +251,7 @@ class Unpacking:
         self._chunks: dict[bytes, bytes] = {}
 
     async def tree(self) -> AsyncIterator[Change]:
-        """Raises `CollaError`: `bad_data`, and as `ObjectStore.read_chunk`."""
+        """Raises `CollaError`: `bad_volume_data`, and as `ObjectStore.read_chunk`."""
         try:
             for listed in self._index.entries:
                 entry = changes.decode(listed.entry)

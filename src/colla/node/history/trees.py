@@ -30,14 +30,16 @@ Portion: TypeAlias = list[Entry | Pages]
 
 
 def unsound(what: str) -> CollaError:
-    """A state that is none (`bad_data`)."""
+    """A state that is none (`bad_volume_data`)."""
     return CollaError(
-        "bad_data", f"These data cannot be used: {what}.", "Choose another state: `colla data` lists them."
+        "bad_volume_data",
+        f"These data cannot be used: {what}.",
+        "Choose another state: `colla data` lists them.",
     )
 
 
 async def portions(tree: Tree) -> AsyncIterator[Portion]:
-    """The same changes. Raises `CollaError("bad_data")` at the first that breaks the order, or lies below a link."""
+    """The same changes. Raises `CollaError("bad_volume_data")` at the first that breaks the order, or lies below a link."""
     kinds = {b"": FOLDER}
     last, reached = Entry(b"", FOLDER), 0
     portion: Portion = []

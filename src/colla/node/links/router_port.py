@@ -3,7 +3,7 @@
 The same number outside as inside if the router agrees, so that tickets stay good across restarts. It is asked for again every
 two minutes, since routers restart and get other addresses, and taken back at the end. Invariants: only the router of the default
 route is asked, where the system tells it (Linux; elsewhere whoever answers UPnP's search, and only at its own address); a port
-counts as open only at a public address; with `COLLA_ROUTER=off` in the environment no packet is sent.
+counts as open only at a public address; with `COLLA_PORT_MAPPING=off` in the environment no packet is sent.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from colla.node.links.addresses import is_public, join
 logger = logging.getLogger("colla.router")
 T = TypeVar("T")
 
-SWITCH = "COLLA_ROUTER"
+SWITCH = "COLLA_PORT_MAPPING"
 LIFETIME_S = 3600
 """So long a port stays open after a power failure."""
 RENEW_S = 120.0

@@ -449,7 +449,7 @@ class ChunkStore:
             for part in manifest.parts:
                 yield decode_part(self.read(part.manifest.id), part)
         else:
-            raise CollaError("not_a_folder", "The object is a single file, not a folder.")
+            raise CollaError("not_a_directory", "The object is a single file, not a folder.")
 
     # -- inside -----------------------------------------------------------------------------------------------
 

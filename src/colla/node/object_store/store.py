@@ -138,7 +138,7 @@ class SourceFile(NamedTuple):
 def scan(path: Path, exclude: Exclude | None = None) -> tuple[bool, list[SourceFile]]:
     """Whether `path` is a folder, and what there is to put: the file itself, or all files under it in the order of their paths.
 
-    Raises `CollaError`: `file_missing`, `folder_empty`, `unreadable`, `link_refused`, `not_a_file`, `too_many_files`,
+    Raises `CollaError`: `file_missing`, `directory_empty`, `unreadable`, `link_refused`, `not_a_file`, `too_many_files`,
     `file_too_large`, `bad_path`.
     """
     try:
@@ -151,7 +151,7 @@ def scan(path: Path, exclude: Exclude | None = None) -> tuple[bool, list[SourceF
         return False, [_source_file(path.name, path.resolve(), status)]
     found = _scan_folder(path.resolve(), exclude)
     if not found:
-        raise CollaError("folder_empty", f"The folder {path} has no files.", "Put at least one into it.")
+        raise CollaError("directory_empty", f"The folder {path} has no files.", "Put at least one into it.")
     return True, sorted(found, key=lambda file: file.path)
 
 

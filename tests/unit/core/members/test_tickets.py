@@ -61,7 +61,7 @@ def test_a_ticket_fits_into_a_chat_message() -> None:
 def test_every_truncation_is_called_truncated() -> None:
     text = write_ticket(make_ticket())
     for length in range(1, len(text)):
-        assert code_of(text[:length]) == "ticket_truncated", length
+        assert code_of(text[:length]) == "invite_truncated", length
 
 
 def test_what_is_no_ticket_is_called_mangled() -> None:
@@ -75,7 +75,7 @@ def test_what_is_no_ticket_is_called_mangled() -> None:
         "x" * 100_000,
         text[1:],
     ):
-        assert code_of(wrong) == "ticket_mangled", wrong[:40]
+        assert code_of(wrong) == "invite_malformed", wrong[:40]
 
 
 def test_no_other_text_means_the_same_ticket() -> None:
@@ -86,12 +86,12 @@ def test_no_other_text_means_the_same_ticket() -> None:
         others = [text[:-1] + last for last in alphabet] + [text + last for last in alphabet]
         for other in others:
             if other != text:
-                assert code_of(other) in ("ticket_mangled", "ticket_truncated"), (length, other[-2:])
+                assert code_of(other) in ("invite_malformed", "invite_truncated"), (length, other[-2:])
 
 
 def test_a_ticket_of_another_version_is_called_so() -> None:
     text = write_ticket(make_ticket())
-    assert code_of("colla2" + text[6:]) == "ticket_version"
+    assert code_of("colla2" + text[6:]) == "invite_version"
 
 
 def test_contacts_are_bounded() -> None:
@@ -104,7 +104,7 @@ def test_contacts_are_bounded() -> None:
     long = [Contact(NodeId(bytes(32)), tuple(f"{n}" * 250 for n in range(6))) for _ in range(4)]
     with pytest.raises(CollaError) as caught:
         write_ticket(msgspec.structs.replace(make_ticket(), contacts=choose_contacts(long)))
-    assert caught.value.code == "ticket_too_long"
+    assert caught.value.code == "invite_too_long"
 
 
 def test_claims_hold_and_any_change_breaks_them() -> None:

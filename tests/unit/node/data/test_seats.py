@@ -255,7 +255,7 @@ async def test_the_programs_files_are_spared_when_the_only_seat_is_ruined(group:
     (live / "photo").write_bytes(PHOTO)
     await restart(a, damaged=b"SQLite format")
     await a.hold()
-    assert (a.seat.folder / "damaged/photo").read_bytes() == PHOTO and a.notices == ["data_damaged"]
+    assert (a.seat.folder / "damaged/photo").read_bytes() == PHOTO and a.notices == ["volume_corrupt"]
 
 
 @pytest.mark.parametrize("full", ["what is given", "the disk"])
@@ -280,7 +280,7 @@ async def test_the_owner_hears_at_four_fifths_and_nobody_keeps_more_than_the_mos
     a, _, _, program = group
     a.bytes_max = 400_000
     await program.commit(*file(b"more", PHOTO[:30_000]))
-    assert await eventually(lambda: a.notices) == ["data_nearly_full"]
+    assert await eventually(lambda: a.notices) == ["volume_nearly_full"]
     with pytest.raises(CollaError, match="max"):
         await program.commit(Entry(b"hole", FILE, size=100_000))
 

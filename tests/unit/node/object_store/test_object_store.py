@@ -130,7 +130,7 @@ async def test_what_is_left_out_is_left_out(stores: Any, site: Path, write: Any)
 async def test_what_is_missing_or_empty(stores: Any, tmp_path: Path) -> None:
     store = await stores.open()
     (tmp_path / "empty/deep").mkdir(parents=True)
-    assert (await error_of(store.put(tmp_path / "empty"))).code == "folder_empty"
+    assert (await error_of(store.put(tmp_path / "empty"))).code == "directory_empty"
     assert (await error_of(store.put(tmp_path / "nowhere"))).code == "file_missing"
     assert stores.files() == {}
 

@@ -64,7 +64,7 @@ from colla.model.service import Service
 LEAVES = "this computer is about to stop"
 OUTDONE = "another computer has taken the pen"
 NO_PEN_HERE = Refusal(
-    "no_pen", "This computer does not hold the pen of that service.", "Try again in a few seconds."
+    "no_primary", "This computer does not hold the pen of that service.", "Try again in a few seconds."
 )
 FETCHES_MAX = 3
 """After so many that failed, another computer may try."""
@@ -663,7 +663,7 @@ class Keeping:
 
     @hears(HoldProgram)
     def hold_program(self, request_id: int, request: HoldProgram, now: Instant) -> None:
-        """Raises `CollaError("no_pen")`."""
+        """Raises `CollaError("no_primary")`."""
         keeper = self.keepers.get(request.service)
         if keeper is None or keeper.writing is None:
             raise CollaError(NO_PEN_HERE.code, NO_PEN_HERE.message, NO_PEN_HERE.hint)

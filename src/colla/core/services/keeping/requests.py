@@ -25,7 +25,7 @@ class TakeOver(Change, frozen=True):
 
 class HoldProgram(Request, frozen=True):
     """On the pen's holder: stop the program, keep the pen, and start none for `seconds` (0: it may start again), so that the
-    state can be replaced meanwhile. Answer: None, once no program runs. Refused with `no_pen` elsewhere.
+    state can be replaced meanwhile. Answer: None, once no program runs. Refused with `no_primary` elsewhere.
     """
 
     service: ServiceId

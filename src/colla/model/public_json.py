@@ -1,0 +1,151 @@
+"""JSON and TOML as users see them, for structs whose stored field names differ from their public names.
+
+A struct such as a service specification is signed, stored and sent between nodes, so its encoded field names
+can never change. The `public_names` decorator gives such a struct a second set of names. The local API, the
+environment protocol, `--json` output and the settings files use the functions of this module instead of
+calling msgspec directly. Everything else calls msgspec and therefore keeps the stored names.
+
+A renamed struct is found when it is a field of another struct, optional, or the item of a list or tuple.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from typing import Any, TypeVar, get_args
+
+import msgspec
+
+T = TypeVar("T")
+StructType = TypeVar("StructType", bound=type[msgspec.Struct])
+
+_NAMES_ATTRIBUTE = "__public_names__"
+
+
+def public_names(names: Mapping[str, str]) -> Callable[[StructType], StructType]:
+    """Return a class decorator that sets the public field names of a struct and its subclasses.
+
+    Args:
+        names: Stored field name -> public field name, for the fields whose two names differ.
+    """
+
+    def decorate(struct: StructType) -> StructType:
+        setattr(struct, _NAMES_ATTRIBUTE, names)
+        return struct
+
+    return decorate
+
+
+def public_name(struct: type[msgspec.Struct], stored_name: str) -> str:
+    """Return the name under which users see the field of `struct` that msgspec encodes as `stored_name`."""
+    return _renamed_fields(struct).get(stored_name, stored_name)
+
+
+def to_public(value: Any) -> Any:
+    """Convert `value` to builtin types like `msgspec.to_builtins`, with public field names."""
+    if isinstance(value, list | tuple):
+        return [to_public(item) for item in value]
+    if isinstance(value, dict):
+        return {key: to_public(item) for key, item in value.items()}
+    return _with_public_names(msgspec.to_builtins(value), _struct_to_translate(type(value)))
+
+
+def from_public(data: Any, kind: type[T]) -> T:
+    """Convert builtin types with public field names to `kind`, like `msgspec.convert`.
+
+    Raises:
+        msgspec.ValidationError: If `data` does not fit `kind` or uses the stored name of a renamed field.
+            The message uses public names.
+    """
+    seen: dict[str, str] = {}
+    stored = _with_stored_names(data, _struct_to_translate(kind), seen)
+    try:
+        return msgspec.convert(stored, kind)
+    except msgspec.ValidationError as error:
+        # msgspec quotes a field as `name`, and a path as `$.outer.name[0]`.
+        message = re.sub(
+            r"(?<=\.)\w+|(?<=missing required field `)\w+",
+            lambda word: seen.get(word[0], word[0]),
+            str(error),
+        )
+        raise msgspec.ValidationError(message) from None
+
+
+def encode_public(value: Any) -> bytes:
+    """Encode `value` as JSON with public field names."""
+    return msgspec.json.encode(to_public(value))
+
+
+def decode_public(raw: bytes, kind: type[T]) -> T:
+    """Decode JSON with public field names as `kind`.
+
+    Raises:
+        msgspec.DecodeError: If `raw` is not JSON, or for the reasons given in `from_public`.
+    """
+    if _struct_to_translate(kind) is None:
+        return msgspec.json.decode(raw, type=kind)
+    return from_public(msgspec.json.decode(raw), kind)
+
+
+def public_schemas(kinds: Iterable[Any], ref_template: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return JSON schemas and their shared components like `msgspec.json.schema_components`, with public names."""
+    kinds = list(kinds)
+    schemas, components = msgspec.json.schema_components(kinds, ref_template=ref_template)
+    structs = [struct for struct in dict.fromkeys(map(_struct_to_translate, kinds)) if struct is not None]
+    for struct in structs:  # The list grows while nested structs are found.
+        schema = components[struct.__name__]
+        for name, nested in _nested_structs(struct).items():
+            if "default" in (field := schema["properties"][name]):
+                field["default"] = _with_public_names(field["default"], nested)
+            if nested not in structs:
+                structs.append(nested)
+        schema["properties"] = {public_name(struct, name): one for name, one in schema["properties"].items()}
+        schema["required"] = [public_name(struct, name) for name in schema["required"]]
+    return schemas, components
+
+
+def _renamed_fields(struct: type[msgspec.Struct]) -> Mapping[str, str]:
+    return getattr(struct, _NAMES_ATTRIBUTE, {})
+
+
+def _struct_to_translate(kind: Any) -> type[msgspec.Struct] | None:
+    """Return the struct in a type annotation that has renamed fields at any depth, if there is one."""
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        return kind if _renamed_fields(kind) or _nested_structs(kind) else None
+    return next(filter(None, map(_struct_to_translate, get_args(kind))), None)
+
+
+@cache
+def _nested_structs(struct: type[msgspec.Struct]) -> dict[str, type[msgspec.Struct]]:
+    """Return stored field name -> nested struct, for the fields of `struct` whose values need translation."""
+    found = {field.encode_name: _struct_to_translate(field.type) for field in msgspec.structs.fields(struct)}
+    return {name: nested for name, nested in found.items() if nested is not None}
+
+
+def _with_public_names(data: Any, struct: type[msgspec.Struct] | None) -> Any:
+    if struct is not None and isinstance(data, list | tuple):
+        return [_with_public_names(item, struct) for item in data]
+    if struct is None or not isinstance(data, dict):
+        return data
+    nested = _nested_structs(struct)
+    return {public_name(struct, key): _with_public_names(item, nested.get(key)) for key, item in data.items()}
+
+
+def _with_stored_names(data: Any, struct: type[msgspec.Struct] | None, seen: dict[str, str]) -> Any:
+    """Rename the keys of `data` to stored names, and add the renames that can apply to `seen`."""
+    if struct is not None and isinstance(data, list | tuple):
+        return [_with_stored_names(item, struct, seen) for item in data]
+    if struct is None or not isinstance(data, dict):
+        return data
+    renamed, nested = _renamed_fields(struct), _nested_structs(struct)
+    seen |= renamed
+    stored_names = {public: stored for stored, public in renamed.items()}
+    result = {}
+    for key, item in data.items():
+        if key in renamed:
+            # Ignoring it like any unknown field would silently drop, for example, the volume of a service.
+            raise msgspec.ValidationError(f"The field `{key}` was renamed to `{renamed[key]}`")
+        stored = stored_names.get(key, key)
+        result[stored] = _with_stored_names(item, nested.get(stored), seen)
+    return result

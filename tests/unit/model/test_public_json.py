@@ -1,0 +1,65 @@
+"""Users see the new field names, while stored and transmitted bytes keep the old ones."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import msgspec
+import pytest
+
+from colla.client import types
+from colla.model.contribution import Contribution
+from colla.model.public_json import decode_public, encode_public, from_public, public_schemas
+from colla.model.service import HealthCheck, Keeps, Port, Program, Specification
+
+SPECIFICATION = Specification(
+    "wiki",
+    "container",
+    env={"keeps": "a variable, not a field"},
+    keeps=Keeps(seats=5),
+    programs=(Program("web", health=HealthCheck(failures_max=7)),),
+    ports=(Port("web", 80),),
+)
+MINIMAL = {"name": "wiki", "environment": "process"}
+
+
+def test_nested_structs_use_public_names_and_survive_a_round_trip() -> None:
+    request = types.DeployRequest(SPECIFICATION, "00", 1)
+    raw = encode_public([request])
+    shown = json.loads(raw)[0]["specification"]
+    assert shown["volume"]["replicas"] == 5 and "keeps" not in shown
+    assert shown["containers"][0]["healthcheck"]["retries"] == 7
+    assert shown["ports"] == [{"container": "web", "number": 80}]
+    assert shown["env"] == SPECIFICATION.env
+    assert decode_public(raw, tuple[types.DeployRequest, ...]) == (request,)
+
+
+def test_stored_bytes_keep_the_old_names() -> None:
+    stored = msgspec.msgpack.decode(msgspec.msgpack.encode(SPECIFICATION))
+    assert stored["keeps"]["seats"] == 5 and "volume" not in stored
+    assert stored["programs"][0]["health"]["failures_max"] == 7
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"keeps": {}}, "`keeps` was renamed to `volume`"),
+        ({"volume": {"seats": 2}}, "`seats` was renamed to `replicas`"),
+        ({"volume": {"replicas": 0}}, "at `$.volume.replicas`"),
+        ({"volume": [1]}, "at `$.volume`"),
+        ({"ports": [{}]}, "missing required field `container`"),
+    ],
+)
+def test_errors_use_public_names(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(msgspec.ValidationError, match=re.escape(message)):
+        from_public(MINIMAL | fields, Specification)
+
+
+def test_the_schema_describes_the_public_json() -> None:
+    _, schemas = public_schemas([types.DeployRequest, types.ContributeRequest], "{name}")
+    for value in (SPECIFICATION, Keeps(), Contribution(outgoing=True, exec=True, awaits_sandbox=True)):
+        assert list(schemas[type(value).__name__]["properties"]) == list(json.loads(encode_public(value)))
+    assert schemas[Port.__name__]["required"] == ["container"]
+    assert "retries" in schemas[Specification.__name__]["properties"]["healthcheck"]["default"]
