@@ -64,6 +64,11 @@ class GoldenDirectory:
 
     async def read_notes(self, client: Client, snapshot: str = "") -> tuple[str, list[str]]:
         """Return the text file and the database rows of the volume, or of one of its snapshots."""
+
+        async def is_volume_open() -> bool:
+            return any(one.has_data for one in (await client.data("notes")).seats)
+
+        await eventually(is_volume_open, "the node opens its volume replica")
         target = self.base / f"export-{snapshot}"
         await client.export_data("notes", target.with_suffix(".tar"), snapshot)
         with tarfile.open(target.with_suffix(".tar")) as archive:

@@ -15,6 +15,8 @@ import zstandard
 
 from colla.client.shelf import FOLDER, Shelf
 from colla.environments.bridge import changes
+from colla.environments.bridge.laid_folders import Laying
+from colla.environments.bridge.tree import Scope, Tree
 from colla.model.contribution import GIVES_NOTHING
 from colla.model.errors import CollaError
 from colla.node.damaged_database import Log
@@ -110,6 +112,32 @@ async def test_newer_export_is_refused(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes().replace(b"export format 1", b"export format 2"))
     with refused_as_too_new(tmp_path):
         Archive(path, ["/data"], owners=False)
+
+
+def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
+    volume, deployed = tmp_path / "volume", tmp_path / "deployed"
+    volume.mkdir()
+    deployed.mkdir()
+
+    def deploy(content: str) -> None:
+        (deployed / "code").write_text(content)
+        with contextlib.closing(Tree(str(volume))) as tree:
+            materializer = Laying(tree, Scope(["app"], []))
+            materializer.survey()
+            materializer.finish({}, str(deployed))
+
+    deploy("first")
+    path = volume / ".colla/deployed"
+    fingerprints = json.loads(path.read_bytes())
+    assert fingerprints.pop("format_version") == 1
+    path.write_text(json.dumps(fingerprints))
+    deploy("second")
+    assert (volume / "app/code").read_text() == "second", "a list without a version is version 1"
+    path.write_text(json.dumps({"format_version": 2}))
+    before = read_files(volume)
+    with pytest.raises(OSError, match="newer colla"):
+        deploy("third")
+    assert read_files(volume) == before
 
 
 def test_newer_app_catalog_is_refused(tmp_path: Path) -> None:
