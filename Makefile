@@ -19,7 +19,7 @@ help: $(INSTALLED) ## install everything into .venv and list the targets
 	@echo 'To put colla on the PATH of this shell: export PATH="$(CURDIR)/$(BIN):$$PATH"'
 
 demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (KEEP=1, SITE=directory)
-	@$(BIN)/colla demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
+	@$(BIN)/python -m colla.cli.demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(SITE),--site "$(SITE)")
 
 test: $(INSTALLED) ## run the standard tests, in under ten minutes (ARGS="tests/unit -k presence")
 	@$(BIN)/python -m pytest -n 4 --dist loadscope $(or $(ARGS),--tier standard)

@@ -126,7 +126,7 @@ def copy(source: Path, place: Path, *, sync: bool) -> Timed:
 
 
 def put(source: Path, place: Path, *, sealed: bool = False) -> Timed:
-    """Put into an empty store, as `colla put` does: so that it can go on when it is interrupted."""
+    """Put into an empty store, as `colla object put` does: so that it can go on when it is interrupted."""
 
     async def run() -> float:
         store = await ObjectStore.open(place, QUOTA_BYTES, print)

@@ -31,7 +31,7 @@ STORY_S = 900
 STEP_S = 240
 NET = "10.77.0"
 PAGE = "Books we love"
-JOINING = f"--give all --no-lan --timeout {STEP_S}"
+JOINING = f"--contribute all --no-lan --timeout {STEP_S}"
 IMPORTS = "import bz2, ctypes, lzma, sqlite3, ssl, wasmtime, yaml, zeroconf, uv; uv.find_uv_bin()"
 
 
@@ -189,10 +189,10 @@ def story(folder: Path, bundle: Path) -> None:
     path = f"PATH={Path(sys.executable).parent}:/usr/bin:/bin"
     anna = Shell("anna", "env", "-i", "-C", str(folder), f"HOME={folder}", path, f"COLLA_BUNDLE={bundle}")
     anna.type(f"""
-        colla group create club --member anna --computer attic --environments static --no-lan
+        colla group create club --member anna --node-name attic --environments static --no-lan
         mkdir site && echo '{PAGE}' > site/index.html
         colla deploy site --name books --replicas 1 --timeout {STEP_S}
-        colla pause
+        colla node pause
     """)
 
     line = anna.type("colla invite").strip()
@@ -203,7 +203,7 @@ def story(folder: Path, bundle: Path) -> None:
     comes_in(ben, line, "the line")
     ben.type(f"~/.local/share/colla-program/*/bin/python -c '{IMPORTS}'")
 
-    ben.type("colla invite --file; colla pause")
+    ben.type("colla invite --file; colla node pause")
     root.type("install -m 644 home/ben/join-club.sh home/carla")
     cut = carla.attempt("head -c 9000000 join-club.sh > cut.sh; sh cut.sh")
     expect(cut.returncode != 0 and "not whole" in cut.stderr, f"half a file is not refused: {cut.stderr}")
@@ -213,7 +213,7 @@ def story(folder: Path, bundle: Path) -> None:
 
 def comes_in(who: Shell, line: str, way: str) -> None:
     began_s = time.monotonic()
-    who.type(f"{line} --computer of-{who.name} {JOINING}")
+    who.type(f"{line} --node-name of-{who.name} {JOINING}")
     member_s = time.monotonic() - began_s
     while True:
         status = who.attempt("colla status --json")

@@ -26,8 +26,9 @@ import msgspec
 import reference_words as words
 import typer.main
 
-from colla.cli.app import EPILOG, program
+from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, program
 from colla.cli.command import EXIT_CODES, SHARED_PANEL
+from colla.cli.help_text import argument_text, option_help, option_text
 from colla.client import deploying, types, wheels
 from colla.client.keeps import KeepsSettings
 from colla.core.contract import bounds as config
@@ -45,7 +46,6 @@ from colla.sim.seats import Habit
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = ("docs/reference", "docs/decisions/index.md")
 REGION = re.compile(r"(?P<begin><!-- generated: (?P<name>[^\n]+?) -->\n).*?(?P<end><!-- end -->)", re.DOTALL)
-PANELS = ("Group", "Services", "Use", "Share", "My computer", "Try it")
 
 
 class Incomplete(Exception):
@@ -148,74 +148,49 @@ def struct_section(struct: type[msgspec.Struct]) -> str:
 
 
 def commands() -> Iterator[tuple[str, Any]]:
-    """All visible commands with their whole names."""
-
-    def walk(prefix: str, group: Any) -> Iterator[tuple[str, Any]]:
-        for name, each in group.commands.items():
-            if each.hidden:
-                continue
-            if hasattr(each, "commands"):
-                yield from walk(f"{prefix} {name}", each)
-            else:
-                yield f"{prefix} {name}", each
-
-    yield from walk("colla", typer.main.get_command(program()))
+    """Yield the full name and the Typer object of each command. Aliases are left out."""
+    root = typer.main.get_command(program())
+    for path in COMMANDS:
+        found: Any = root
+        for name in path.split():
+            found = found.commands[name]
+        yield f"colla {path}", found
 
 
 def command_line() -> str:
-    known = list(commands())
-    panels = {panel: [] for panel in PANELS}
-    for name, each in known:
-        panels[each.rich_help_panel].append(command_section(name, each))
-    return "\n".join(f"## {panel}\n\n" + "\n".join(sections) for panel, sections in panels.items())
+    sections: dict[str, list[str]] = {}
+    for name, each in commands():
+        noun = name.split()[1]
+        title = f"colla {noun}\n\n{COMMAND_GROUPS[noun]}" if noun in COMMAND_GROUPS else "Other commands"
+        sections.setdefault(title, []).append(command_section(name, each))
+    return "\n".join(f"## {title}\n\n" + "\n".join(parts) for title, parts in sections.items())
 
 
 def command_section(name: str, command: Any) -> str:
     options = [each for each in command.params if each.opts[0].startswith("-")]
     places = [each for each in command.params if each not in options and not getattr(each, "hidden", False)]
     own = [each for each in options if each.rich_help_panel != SHARED_PANEL and each.name != "help"]
-    usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(place_text(each) for each in places)])
-    examples = [
-        line[2:].replace("\\[", "[") for line in (command.epilog or "").split("\n\n") if line.startswith("$ ")
-    ]
+    usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(argument_text(each) for each in places)])
+    examples = [line.removeprefix("  $ ") for line in command.epilog.splitlines()[1:]]
+    aliases = [code(f"colla {alias}") for alias, target in ALIASES.items() if f"colla {target}" == name]
     text = f"### {name}\n\n{command.help}\n\n    {usage}\n\n"
-    rows = [(code(place_text(each)), each.help or "") for each in places]
-    rows += [(option_text(each), option_help(each)) for each in own]
+    text += f"Aliases: {', '.join(aliases)}\n\n" if aliases else ""
+    rows = [(code(argument_text(each)), each.help or "") for each in places]
+    rows += [(code(option_text(each)), option_help(each)) for each in own]
     if rows:
         text += table(("argument or option", "meaning"), rows) + "\n"
     return text + "Examples:\n\n" + "".join(f"    $ {line}\n" for line in examples)
 
 
-def place_text(argument: Any) -> str:
-    name = (argument.metavar or argument.name).upper()
-    name += "..." if argument.nargs == -1 or argument.multiple else ""
-    return name if argument.required else f"[{name}]"
-
-
-def option_text(option: Any) -> str:
-    text = ", ".join(option.opts)
-    if option.secondary_opts:
-        text += " / " + ", ".join(option.secondary_opts)
-    elif not option.is_flag:
-        text += f" {option.name.upper()}"
-    return code(text)
-
-
-def option_help(option: Any) -> str:
-    default = option.default
-    if option.is_flag or default in (None, "", (), []) or not option.show_default:
-        return option.help or ""
-    return f"{option.help} Default: {getattr(default, 'value', default)}."
-
-
 def exit_codes() -> str:
-    meaning = dict(
-        re.findall(r"(\d+) ([a-z][^·\n]*[a-z])", EPILOG.partition("Exit codes")[2].partition("In scripts")[0])
-    )
-    because: dict[str, list[str]] = {number: [] for number in meaning}
-    for error, number in EXIT_CODES.items():
-        because[str(number)].append(code(error))
-    rows = [(code(number), text, ", ".join(because[number]) or "–") for number, text in meaning.items()]
+    rows = [
+        (
+            code(str(number)),
+            text,
+            ", ".join(code(one) for one in EXIT_CODES if EXIT_CODES[one] == number) or "–",
+        )
+        for number, text in EXIT_CODE_MEANINGS.items()
+    ]
     return table(("code", "meaning", "error codes"), rows)
 
 

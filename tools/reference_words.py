@@ -16,11 +16,11 @@ SETTINGS = {
     "gateway_port": "TCP port of this computer's gateway, on loopback only.",
     "gateway_port_fixed": "Whether the node refuses to start when that port is taken; otherwise it takes another one and tells its owner.",
     "port_mapping": "Ask the home's router to open this node's ports (PCP, NAT-PMP, UPnP). `COLLA_PORT_MAPPING=off` in the environment overrules it.",
-    "external_relay": "The URL of a relay outside the group through which this node can be reached; set by `--introducer` of `invite` and `join`.",
+    "external_relay": "The URL of a relay outside the group through which this node can be reached; set by `--external-relay` of `invite` and `join`.",
     "lan_discovery": "Find the group's other computers on the local network by multicast DNS; as a gateway for phones, answer to `colla.local`.",
     "join_token": "The ticket while this computer has not been let in yet; empty afterwards.",
     "peers": "Whom to ask first, until the group has let this computer in.",
-    "contribution": "What this computer gives: `colla contribute` writes it.",
+    "contribution": "What this computer gives: `colla node contribute` writes it.",
     "custom_environments": "Execution environments that were attached: `colla environment add` writes it.",
 }
 
@@ -52,8 +52,8 @@ CONTRIBUTION = {
     "egress": "Services that ask for `network:internet` reach the Internet from here, by a proxy. Left out: no.",
     "awaits_sandbox": "`process` joins the environments as soon as bubblewrap works here",
     "exec": "A service's owner and administrators may run commands beside its replicas here. Left out: no.",
-    "draining": "Takes no new replicas, and lets those here move (`colla drain`).",
-    "paused": "Runs nothing for the group (`colla pause`).",
+    "draining": "Takes no new replicas, and lets those here move (`colla node drain`).",
+    "paused": "Runs nothing for the group (`colla node pause`).",
 }
 
 PROGRAM = {

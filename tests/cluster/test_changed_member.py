@@ -120,12 +120,12 @@ async def test_only_whom_the_owner_names_gets_a_service(
     with pytest.raises(CollaError) as refused:
         await liar.ask(lambda client: client.runs_on("shop", ["any"]))
     assert refused.value.code == "not_owner"
-    assert "node:den" in await colla(owner, "runs-on", "shop", "node:den")
+    assert "node:den" in await colla(owner, "service", "allow", "shop", "node:den")
     given = await eventually(lambda: told(liar, "secret_keys_shared"), "the group is told")
     assert given == ["shop: home1 gave den, chosen by home1, the keys of PASSWORD"]
 
     await owner.ask(lambda client: client.contribute(replace(everything(), agents=(AgentKind.USER,))))
-    assert "looks after services" in await colla(owner, "deploy", str(folder))
+    assert "is a dispatcher" in await colla(owner, "deploy", str(folder))
 
 
 @pytest.mark.extended

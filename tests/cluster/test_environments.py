@@ -111,7 +111,7 @@ async def test_a_folder_with_a_dockerfile_is_built(tmp_path: Path, podman: None,
     recipe = 'FROM scratch\nADD root.tar /\nCOPY index.html /www/\nVOLUME /notes\nCMD ["/bin/sh", "-uc", "echo $TITLE; /bin/busybox httpd -f -h /www"]'
     files = {"Dockerfile": recipe.encode(), "root.tar": oci.layer({}), "index.html": b"built"}
     folder = str(oci.write_folder(tmp_path / "shop", files))
-    with pytest.raises(AssertionError, match="does not start: the variable TITLE is not set"):
+    with pytest.raises(AssertionError, match="failed to start: the variable TITLE is not set"):
         await asyncio.to_thread(deploy, attic.home, folder)
     await asyncio.to_thread(deploy, attic.home, folder, "--env", "TITLE=x")
     assert await page(attic, "shop") == (200, "built")

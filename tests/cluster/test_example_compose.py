@@ -94,7 +94,7 @@ async def test_two_containers_survive_the_loss_of_a_computer(
 ) -> None:
     (first, engine), (second, _) = group
     shutil.copy(oci.BUSYBOX, folder := shutil.copytree(EXAMPLE, tmp_path / "example"))
-    deploy = ["deploy", str(folder), "--copies", "2", "--home", str(first.home), "--timeout", "240"]
+    deploy = ["deploy", str(folder), "--replicas", "2", "--home", str(first.home), "--timeout", "240"]
     await engine.run(sys.executable, "-m", "colla", *deploy)
 
     async def two_of_each() -> bool:

@@ -284,7 +284,7 @@ async def test_a_put_goes_on_after_its_node_and_its_client_were_killed(
 ) -> None:
     anna, *_ = alone
     source = make_file(tmp_path / "large", 256)
-    command = [sys.executable, "-m", "colla", "put", "--home", str(anna.home), str(source), "large"]
+    command = [sys.executable, "-m", "colla", "object", "put", "--home", str(anna.home), str(source), "large"]
     client = await asyncio.create_subprocess_exec(*command)
 
     async def half() -> bool:

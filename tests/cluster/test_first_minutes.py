@@ -56,7 +56,9 @@ async def test_from_nothing_to_a_site(tmp_path: Path) -> None:
         said = await asyncio.to_thread(
             colla, attic, "group", "create", "choir", "--no-lan", "--gateway-port", "0"
         )
-        assert "What should this computer give" in said and "sudo sh -c" in said and "apparmor_parser" in said
+        assert (
+            "What should this node contribute" in said and "sudo sh -c" in said and "apparmor_parser" in said
+        )
         assert "process" not in (await attic.ask(lambda client: client.node())).contribution.environments
         bwrap.unlink()
         assert "warning" not in await asyncio.to_thread(colla, attic, "deploy", str(site))

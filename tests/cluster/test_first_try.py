@@ -50,7 +50,7 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Computer]:
 def attic(lone: Computer) -> Iterator[Computer]:
     yield lone
     for service in asyncio.run(lone.ask(lambda client: client.services())):
-        colla(lone, "eliminate", service.name, "--yes")
+        colla(lone, "rm", service.name, "--yes")
 
 
 def colla(computer: Computer, *words: object) -> Result:
@@ -168,7 +168,7 @@ def test_a_quickstart_runs(
     monkeypatch.chdir(quickstart(name, cache))
     result = colla(attic, "deploy", ".")
     assert result.exit_code == 0
-    assert "--keep ." in result.stderr if name == "django" else "warning" not in result.stderr
+    assert "--volume ." in result.stderr if name == "django" else "warning" not in result.stderr
     for path, text in QUICKSTARTS[name][2].items():
         assert text in fetched(result.stdout, path)
     if name == "streamlit":
@@ -179,7 +179,7 @@ def test_a_quickstart_runs(
 def test_gunicorn_listens_before_it_fails(attic: Computer, cache: pytest.Cache, tmp_path: Path) -> None:
     folder = shutil.copytree(quickstart("flask", cache), tmp_path / "late", symlinks=True)
     result = deploy(attic, folder, {"hello.py": "import requests\n" + FLASK})
-    assert result.exit_code == 1 and "does not start: the Python module requests is missing" in result.stderr
+    assert result.exit_code == 1 and "failed to start: the Python module requests is missing" in result.stderr
 
 
 @pytest.mark.nightly
@@ -236,8 +236,8 @@ BROKEN = {
     "script": ({"Procfile": "web: python3 gone.py"}, "gone.py is missing"),
     "option": ({"Procfile": "web: python3 -m http.server --colour 1"}, "command is not right"),
     "file": ({"app.py": "open('/home/me/settings.ini')"}, "settings.ini is missing"),
-    "read-only": ({"app.py": "open('notes/a', 'w')", "notes/b": ""}, "--keep notes "),
-    "database": ({"app.py": "import sqlite3; sqlite3.connect('a.db')"}, r"read-only.*--keep \. "),
+    "read-only": ({"app.py": "open('notes/a', 'w')", "notes/b": ""}, "--volume notes "),
+    "database": ({"app.py": "import sqlite3; sqlite3.connect('a.db')"}, r"read-only.*--volume \. "),
     "port-80": ({"app.py": GOOD.replace("5000", "80")}, r"may not open that port.*\$PORT"),
     "address": ({"app.py": GOOD.replace('""', '"192.0.2.7"')}, r"\$HOST"),
     "internet": ({"app.py": "import urllib.request as u; u.urlopen('http://example.org')"}, "--internet"),
@@ -292,7 +292,7 @@ def test_a_first_page_that_fails_and_what_would_be_lost_are_told(attic: Computer
     writes = "import pathlib; (pathlib.Path.home() / 'notes.json').write_text('[]')\n"
     result = deploy(attic, tmp_path / "half", {"app.py": writes + SERVES.format("os.environ['TITLE']")})
     assert result.exit_code == 0 and "--env TITLE=" in result.stderr
-    assert re.search(r"~/notes\.json.*--keep '~'", colla(attic, "why", "half").stderr)
+    assert re.search(r"~/notes\.json.*--volume '~'", colla(attic, "why", "half").stderr)
 
 
 def test_a_bot_runs_as_proposed(attic: Computer, tmp_path: Path) -> None:
@@ -309,7 +309,7 @@ def test_status_tells_of_a_crash_that_a_new_start_hides(attic: Computer, tmp_pat
     fetched(deploy(attic, tmp_path / "frail", {"app.py": "import signal\n" + ends}).stdout, "end")
 
     async def told() -> bool:
-        return "frail runs, but failed" in (await asyncio.to_thread(colla, attic, "status")).stderr
+        return "frail is running, but failed" in (await asyncio.to_thread(colla, attic, "status")).stderr
 
     asyncio.run(eventually(told))
 
@@ -318,7 +318,8 @@ def update_fails(computer: Computer, folder: Path, *words: str) -> str:
     assert deploy(computer, folder, {"app.py": GOOD}, *words).exit_code == 0
     result = deploy(computer, folder, {"app.py": "print('so far'); import gone"})
     assert result.exit_code == 1
-    assert "version 2 does not start: the Python module gone is missing; version 1 goes on" in result.stderr
+    first = "version 2 failed to start: the Python module gone is missing; version 1 is (still running|restarting)"
+    assert re.search(first, result.stderr)
     assert asyncio.run(eventually(lambda: page(computer, folder.name))) == "good"
     assert "so far" in colla(computer, "why", folder.name).stderr
     assert "so far" in colla(computer, "logs", folder.name).stdout
@@ -326,21 +327,21 @@ def update_fails(computer: Computer, folder: Path, *words: str) -> str:
 
 
 def test_on_one_computer_the_version_before_is_brought_back(attic: Computer, tmp_path: Path) -> None:
-    assert "started again" in update_fails(attic, tmp_path / "shop")
+    assert "is restarting" in update_fails(attic, tmp_path / "shop")
 
 
 @pytest.mark.nightly
 def test_so_is_one_that_keeps_data(attic: Computer, tmp_path: Path) -> None:
-    assert "started again" in update_fails(attic, tmp_path / "diary", "--keep", ".")
+    assert "is restarting" in update_fails(attic, tmp_path / "diary", "--volume", ".")
 
 
 @pytest.mark.nightly
 def test_what_is_proposed_helps(attic: Computer, tmp_path: Path, cache: pytest.Cache) -> None:
     files = {"app.py": "import os; open(os.path.expanduser('~/a'), 'w').write('a')\n" + GOOD}
-    result = deploy(attic, tmp_path / "at-home", files, "--keep", "~")
+    result = deploy(attic, tmp_path / "at-home", files, "--volume", "~")
     assert result.exit_code == 0 and "is lost" not in result.stderr
     assert (
-        colla(attic, "deploy", quickstart("django", cache), "--name", "admin", "--keep", ".").exit_code == 0
+        colla(attic, "deploy", quickstart("django", cache), "--name", "admin", "--volume", ".").exit_code == 0
     )
     assert "Applying auth" in colla(attic, "logs", "admin").stdout
 
@@ -349,8 +350,8 @@ def test_what_is_proposed_helps(attic: Computer, tmp_path: Path, cache: pytest.C
 def test_on_others_computers_it_never_stopped(tmp_path: Path) -> None:
     group = asyncio.run(make_group(tmp_path, "hashing", 3, ("process",)))
     try:
-        assert colla(group[0], "contribute", "--give", "nothing").exit_code == 0
-        assert "started again" not in update_fails(group[0], tmp_path / "shop")
+        assert colla(group[0], "node", "contribute", "--contribute", "nothing").exit_code == 0
+        assert "is restarting" not in update_fails(group[0], tmp_path / "shop")
         assert (
             "home3: too little memory" in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr
         )

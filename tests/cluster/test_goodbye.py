@@ -62,7 +62,7 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("hung", "said"),
-    [("colla.environments", "waiting for what runs here"), ("colla.node", "waiting for colla to answer")],
+    [("colla.environments", "waiting for what runs here"), ("colla.node", "waiting for the node to respond")],
 )
 async def test_down_ends_whatever_hangs_and_says_what_it_waits_for(
     tmp_path: Path, hung: str, said: str

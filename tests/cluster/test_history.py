@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import shutil
 import sqlite3
 import sys
@@ -124,24 +125,42 @@ def unpacked(archive: Path) -> tuple[list[str], dict[str, str]]:
 
 
 async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(scene: Scene) -> None:
-    await scene.deploy("--keep /data")
+    await scene.deploy("--volume /data")
     assert "never updated" in await scene.colla("rollback wiki", code=1)
     await scene.write("one")
     await scene.deploy("--env NEW=1")
     await scene.write("two", "three")
-    assert "puts aside about" in await scene.colla("rollback wiki --data", code=1)
-    branch = (await scene.colla("rollback wiki --data --yes")).split("@")[-1].strip()
+    assert "The later changes (about" in await scene.colla("rollback wiki --with-volume", code=1)
+    branch = (await scene.colla("rollback wiki --with-volume --yes")).split("@")[-1].partition("`")[0]
     assert await scene.read() == ["one"]
-    assert "NEW" not in await scene.colla("show wiki --json")
-    shown = await scene.colla("data wiki")
+    assert "NEW" not in await scene.colla("inspect wiki --json")
+    shown = await scene.colla("volume inspect wiki") + await scene.colla("snapshot ls wiki")
     assert all(
-        text in shown for text in (branch, "holds the pen", "before an update", "on one disk only", "copied")
+        text in shown
+        for text in (branch, "voter\tprimary", "before an update", "on one disk only", "change capture")
     )
-    await scene.colla(f"data restore wiki@{branch} --yes")
-    await scene.colla(f"data export wiki {scene.base}/now.tar")
+    await scene.colla(f"snapshot restore wiki@{branch} --yes")
+    await scene.colla(f"volume export wiki {scene.base}/now.tar")
     assert unpacked(scene.base / "now.tar")[0] == await scene.read() == ["one", "two", "three"]
-    await scene.colla(f"data drop wiki@{branch} --yes")
+    await scene.colla(f"snapshot rm wiki@{branch} --yes")
     await scene.until(lambda now: branch not in [one.name for one in now.branches])
+
+
+async def test_a_manual_snapshot_is_restored_after_a_restart(scene: Scene) -> None:
+    await scene.deploy("--volume /data")
+    await scene.write("one")
+    snapshot = json.loads(await scene.colla("snapshot create wiki --json"))["snapshot"]
+    assert re.search(f"{snapshot}.*manual", await scene.colla("snapshot ls wiki"))
+    await scene.write("two")
+    before = await scene.laptop.ask(lambda client: client.service("wiki"))
+    await scene.colla("restart wiki")
+    after = await scene.laptop.ask(lambda client: client.service("wiki"))
+    assert after.locations[0].replica != before.locations[0].replica
+    assert after.specification == before.specification and await scene.read() == ["one", "two"]
+    assert "never updated" in await scene.colla("rollback wiki", code=1)
+    assert (await scene.colla("volume ls")).startswith("wiki\tattic\t1/1")
+    await scene.colla(f"snapshot restore wiki@{snapshot} --yes")
+    assert await scene.read() == ["one"]
 
 
 @pytest.mark.nightly
@@ -150,38 +169,38 @@ async def test_secrets_go_with_the_data_through_tar_and_bin(scene: Scene) -> Non
         return (await scene.laptop.ask(lambda client: client.secret_values(name)))["KEY"]
 
     tar = scene.base / "wiki.tar"
-    await scene.deploy("--keep /data")
+    await scene.deploy("--volume /data")
     await scene.colla("secret set wiki KEY", typed="first")
     await scene.write("one")
-    await scene.colla("eliminate wiki --yes")
-    assert "wiki" in await scene.colla("data bin") and "wiki" not in await scene.colla("services")
+    await scene.colla("rm wiki --yes")
+    assert "wiki" in await scene.colla("trash ls") and "wiki" not in await scene.colla("ls")
     assert "in the bin" in await scene.colla(f"deploy {scene.folder}", code=1)
-    await scene.colla(f"data export wiki {tar}")
+    await scene.colla(f"volume export wiki {tar}")
     assert unpacked(tar) == (["one"], {"KEY": "first"})
-    await scene.colla("activate wiki")
+    await scene.colla("trash restore wiki")
     assert (await scene.read(), await key()) == (["one"], "first")
-    (seat,) = scene.attic.folder.glob(f"seats/{json.loads(await scene.colla('show wiki --json'))['id']}")
-    await scene.colla("eliminate wiki --erase --yes")
+    (seat,) = scene.attic.folder.glob(f"seats/{json.loads(await scene.colla('inspect wiki --json'))['id']}")
+    await scene.colla("rm wiki --purge --yes")
     await eventually(lambda: not seat.exists(), "the seat is erased")
 
-    await scene.deploy("--keep /data")
+    await scene.deploy("--volume /data")
     await scene.colla("secret set wiki KEY", typed="second")
     await scene.write("other")
-    undo = (await scene.colla(f"data restore wiki --from {tar} --yes")).split()[-1]
+    undo = (await scene.colla(f"volume restore wiki --from {tar} --yes")).split("@")[-1].partition("`")[0]
     assert (await scene.read(), await key()) == (["one"], "first")
-    await scene.colla(f"data open wiki@{undo}")
+    await scene.colla(f"snapshot clone wiki@{undo}")
     assert (await scene.read("wiki-old"), await key("wiki-old"), await scene.read()) == (
         ["other"],
         "second",
         ["one"],
     )
-    await scene.colla(f"data restore wiki --at {undo} --yes")
+    await scene.colla(f"snapshot restore wiki --at {undo} --yes")
     assert (await scene.read(), await key()) == (["other"], "second")
 
 
 @pytest.mark.nightly
 async def test_an_update_that_spoils_the_data_and_dies_is_rolled_back(scene: Scene) -> None:
-    await scene.deploy("--keep /data")
+    await scene.deploy("--volume /data")
     await scene.write("one")
     await scene.deploy("--env NEW=1")
     await scene.write("two")
@@ -190,9 +209,9 @@ async def test_an_update_that_spoils_the_data_and_dies_is_rolled_back(scene: Sce
     (scene.folder / "app.py").write_text(
         "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('spoilt' * 9999); 1 / 0"
     )
-    assert "colla rollback wiki --data" in await scene.colla(f"deploy {scene.folder}", code=1)
+    assert "colla rollback wiki --with-volume" in await scene.colla(f"deploy {scene.folder}", code=1)
     await scene.until(lambda now: now.size_bytes > 50_000)
-    await scene.colla("rollback wiki --data --yes")
+    await scene.colla("rollback wiki --with-volume --yes")
     assert await scene.read() == ["one", "two"]
 
 
@@ -202,15 +221,15 @@ async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene)
     (scene.base / "film").write_bytes(film)
     with tarfile.open(scene.base / "in.tar", "w") as tar:
         tar.add(scene.base / "film", "data/film")
-    await scene.deploy("--keep /data --inactive")
-    await scene.colla(f"data restore wiki --from {scene.base}/in.tar --yes")
+    await scene.deploy("--volume /data --inactive")
+    await scene.colla(f"volume restore wiki --from {scene.base}/in.tar --yes")
     await scene.deploy("--env NEW=1")
     await scene.write("one")
     await scene.deploy("--env NEW=2")
     report = await scene.until(lambda now: sum(one.occasion == "update" for one in now.history) == 2)
     assert len(film) < report.history_bytes < 1.01 * len(film)
     for name, state in (("now", "wiki"), ("cut", "wiki@0s")):
-        await scene.colla(f"data export {state} {scene.base}/{name}.tar")
+        await scene.colla(f"volume export {state} {scene.base}/{name}.tar")
         with tarfile.open(scene.base / f"{name}.tar") as tar:
             assert tar.extractfile("data/film").read() == film
 
@@ -219,40 +238,41 @@ async def test_large_data_travel_whole_and_are_in_the_history_once(scene: Scene)
 async def test_a_person_takes_over_and_the_history_outlives_all_seats(scene: Scene) -> None:
     await scene.join("cellar", "ben")
     shed = await scene.join("shed", "eve")
-    await scene.deploy("--keep /data --writes consistent --copies 2 --runs-on node:cellar")
+    await scene.deploy("--volume /data --consistency consistent --replicas 2 --allow node:cellar")
     await scene.write("my-diary")
     writer = (await scene.laptop.ask(lambda client: client.service("wiki"))).locations[0].node
     await scene.deploy("--env NEW=1")
     await scene.until(lambda now: now.history)
     for at in ("cellar", "shed"):
         for line in (
-            f"data export wiki {scene.base}",
-            "data restore wiki --at 0s --yes",
-            "data open wiki",
-            "data drop wiki@0s --yes",
+            f"volume export wiki {scene.base}",
+            "snapshot restore wiki --at 0s --yes",
+            "snapshot clone wiki",
+            "snapshot create wiki",
+            "snapshot rm wiki@0s --yes",
             "rollback wiki",
-            "data take-over wiki --yes",
+            "volume failover wiki --force --yes",
         ):
             await scene.colla(line, at, code=1)
-    assert "nothing to take over" in await scene.colla("data take-over wiki", code=1)
+    assert "nothing to take over" in await scene.colla("volume failover wiki --force", code=1)
     await scene.until(lambda now: sorted(one.role for one in now.seats) == ["voter", "voter", "witness"])
     loft = await scene.join("loft", "anna")
-    await scene.colla("scale wiki 3")
+    await scene.colla("volume scale wiki 3")
     await scene.seated(3)
     await scene.until(lambda now: len(now.seats) == 3 and not now.trouble)
     await asyncio.gather(*(asyncio.to_thread(scene.computers[one].unplug) for one in ("attic", "cellar")))
     await scene.until(lambda now: "take-over" in now.trouble)
-    said = await scene.colla("data take-over wiki --yes")
-    assert "loft has what was written until" in said and "attic" in said and "will be missing" in said
+    said = await scene.colla("volume failover wiki --force --yes")
+    assert "loft has the writes up to" in said and "attic" in said and "will be missing" in said
     assert await scene.read() == ["my-diary"]
     assert [one.lacks for one in await scene.laptop.ask(lambda client: client.what_if("loft"))] == ["data"]
     loft.unplug()
     await eventually(lambda: sees(scene.laptop, 2))
-    await scene.colla(f"data export wiki {scene.base}/last.tar --at 0s")
+    await scene.colla(f"volume export wiki {scene.base}/last.tar --at 0s")
     assert unpacked(scene.base / "last.tar")[0] == ["my-diary"]
     service = (await shed.ask(lambda client: client.service("wiki"))).id
     name = f".services/{service}/.history/{writer[:16]}/0"
-    assert "is sealed for" in await scene.colla(f"get {name} {scene.base}/stolen", "shed", code=1)
+    assert "is sealed for" in await scene.colla(f"object get {name} {scene.base}/stolen", "shed", code=1)
 
 
 @pytest.mark.nightly
@@ -260,7 +280,7 @@ async def test_a_person_takes_over_and_the_history_outlives_all_seats(scene: Sce
 async def test_the_page_shows_the_data_goes_back_and_foretells_a_death(scene: Scene) -> None:
     await scene.join("cellar", "ben")
     await scene.join("kitchen-pi", "cleo")
-    await scene.deploy("--keep /data")
+    await scene.deploy("--volume /data")
     await scene.write("one")
     await scene.until(lambda now: now.history and now.history[0].occasion == "hourly")
     await scene.deploy("--env NEW=1")

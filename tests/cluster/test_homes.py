@@ -103,7 +103,7 @@ class Town:
         return Running(computer, self.stack, "-m", "colla", *words, typed=typed)
 
     def join(self, computer: Computer, invited: types.InviteAnswer, *words: str) -> Running:
-        names = ("--member", computer.name, "--computer", computer.name, "--give", "nothing")
+        names = ("--member", computer.name, "--node-name", computer.name, "--contribute", "nothing")
         return self.colla(computer, "join", *names, *words, typed=invited.ticket)
 
 
@@ -133,7 +133,7 @@ async def test_the_inviters_router_opens_a_port(town: Town, inviter: str, joiner
     await doctor(a, "reachable", f"({inviter}): others reach it at {INTERNET}.1:")
     invited = await invite(a)
     assert not invited.outlook
-    await town.join(town.home("b", joiner), invited).says("b is in circle")
+    await town.join(town.home("b", joiner), invited).says("is running in the group circle")
     assert town.network.homes["home-a"].opened() == 1
     await a.stop()
 
@@ -147,7 +147,7 @@ async def test_the_inviters_router_opens_a_port(town: Town, inviter: str, joiner
 async def test_the_inviters_firewall_lets_ipv6_through(town: Town) -> None:
     invited = await invite(await town.founder("ipv6 PCP6"))
     assert "Who has IPv6 gets in" in invited.outlook
-    await town.join(town.home("b", "ipv6"), invited).says("b is in circle")
+    await town.join(town.home("b", "ipv6"), invited).says("is running in the group circle")
 
 
 @pytest.mark.parametrize(
@@ -163,9 +163,9 @@ async def test_a_line_is_sent_back(town: Town, inviter: str, joiner: str, why: s
     invited = await invite(a)
     assert "a line to send back" in invited.outlook
     joining = town.join(town.home("b", joiner), invited)
-    line = await joining.says(rf"{why}\.\n.*\ncolla connect \S+\n")
-    await town.colla(a, "connect", line.split()[-1].strip("'")).says("b has joined")
-    await joining.says("b is in circle")
+    line = await joining.says(rf"{why}\.\n.*\ncolla node connect \S+\n")
+    await town.colla(a, "node", "connect", line.split()[-1].strip("'")).says("b has joined")
+    await joining.says("is running in the group circle")
 
 
 @pytest.mark.nightly
@@ -185,8 +185,8 @@ async def test_where_no_line_helps_both_are_told(
     assert warned in invited.outlook
     joining = town.join(town.home("b", joiner), invited)
     await joining.says(why)
-    line = await joining.says(r"colla connect \S+\n")
-    with pytest.raises(CollaError, match=r"Nobody answered.*--introducer"):
+    line = await joining.says(r"colla node connect \S+\n")
+    with pytest.raises(CollaError, match=r"Nobody answered.*--external-relay"):
         await a.ask(lambda client: client.answer_line(line))
     assert joining.process.poll() is None
 
@@ -214,8 +214,8 @@ async def test_two_symmetric_homes_meet_through_an_introducer_if_both_choose_it(
         await invite(a, "http://10.1.0.1")
     invited = await invite(a, f"http://{town.network.addresses['company']}:3340")
     assert "never what" in invited.outlook
-    await town.join(b, invited, "--timeout", "8").says("answered within 8 s.\n.*colla join --introducer")
-    await town.join(b, invited, "--introducer").says("b is in circle")
+    await town.join(b, invited, "--timeout", "8").says("responded within 8 s.\n.*colla join --external-relay")
+    await town.join(b, invited, "--external-relay").says("is running in the group circle")
     await a.stop()
     await a.up()
     await eventually(lambda: sees(a, 2), "they meet again")

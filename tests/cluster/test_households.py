@@ -217,7 +217,7 @@ async def test_python_with_postgresql_and_redis() -> None:
                 assert await loop.sock_recv(asking, 100) == answer
         (name,) = await located(other, "board")
         (last,) = (home for home in street.homes if home.name == name)
-        await street.colla(last, "leave", "--now", "--anyway", "--delete", "--yes")
+        await street.colla(last, "group", "leave", "--now", "--force", "--delete", "--yes")
         assert not list(last.home.rglob("pg_control"))
 
 
@@ -250,7 +250,7 @@ async def test_wordpress_with_mariadb(tmp_path: Path) -> None:
     async with street_of(0, 7004, 7005) as street:
         await street.colla(street.homes[0], "deploy", str(folder), "--timeout=900")
         writer, other = await writer_and_other(street, "blog")
-        given = json.loads(await street.colla(other, "pass", "give", "phone", "blog", "--json"))
+        given = json.loads(await street.colla(other, "token", "create", "phone", "blog", "--json"))
         url, in_the_house = await other.url("blog"), given["addresses"]["blog"].rstrip("/")
         phone = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(local_addr=(PHONE, 0)),

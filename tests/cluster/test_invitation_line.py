@@ -88,7 +88,10 @@ async def test_the_line_runs_the_bundle_while_its_ticket_is_open(tmp_path: Path)
             (only := tmp_path / fetcher).mkdir()
             for name in (fetcher, "sh", "mktemp", "rm", "head", "sha256sum"):
                 (only / name).symlink_to(shutil.which(name))
-            assert await paste(f"{install.line} --give all", path=only) == f"join --give all {ticket}"
+            assert (
+                await paste(f"{install.line} --contribute all", path=only)
+                == f"join --contribute all {ticket}"
+            )
         for _, writer in silent:
             writer.close()
         assert "did not come" in await paste(re.sub(r"\b[0-9a-f]{64}\b", "0" * 64, install.line))

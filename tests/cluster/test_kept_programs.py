@@ -109,7 +109,7 @@ async def test_djangos_admin_with_sqlite(folder: Path) -> None:
         django-admin startproject club .; python manage.py migrate -v 0
         DJANGO_SUPERUSER_PASSWORD=secret python manage.py createsuperuser --no-input --username anna --email a@example.org"""
     await run(folder, "sh", "-ec", script)
-    async with deployed(folder, "--keep", ".") as town:
+    async with deployed(folder, "--volume", ".") as town:
         headers = {"Cookie": f"csrftoken={'a' * 32}", "X-CSRFToken": "a" * 32}
         entered = await town.ask(
             town.living[0],
@@ -133,7 +133,7 @@ async def test_djangos_admin_with_sqlite(folder: Path) -> None:
 async def test_radicale_with_its_own_storage(folder: Path) -> None:
     (folder / "requirements.txt").write_text("radicale\n")
     command = "python3 -m radicale --auth-type none --storage-filesystem-folder /data"
-    async with deployed(folder, "--command", command, "--keep", "/data") as town:
+    async with deployed(folder, "--command", command, "--volume", "/data") as town:
         anna = {"Authorization": "Basic YW5uYTp4"}
         assert (await town.ask(town.living[0], "MKCALENDAR", "/anna/club/", headers=anna)).status == 201
         await survives(
@@ -153,7 +153,7 @@ async def test_fossils_wiki(folder: Path) -> None:
         fossil init club.fossil"""
     await run(folder, "sh", "-ec", script)
     async with deployed(
-        folder, "--command", "./fossil server --nojail --localauth club.fossil", "--keep", "."
+        folder, "--command", "./fossil server --nojail --localauth club.fossil", "--volume", "."
     ) as town:
 
         def save(at: Computer, note: str) -> Awaitable[Answer]:
@@ -170,7 +170,7 @@ async def test_tiddlywiki(folder: Path) -> None:
     await run(
         folder, "sh", "-ec", "npm install --silent --prefix . tiddlywiki; npx tiddlywiki pages --init server"
     )
-    async with deployed(folder, "--command", "tiddlywiki pages --listen", "--keep", "pages") as town:
+    async with deployed(folder, "--command", "tiddlywiki pages --listen", "--volume", "pages") as town:
 
         def save(at: Computer, note: str) -> Awaitable[Answer]:
             path, headers = f"/recipes/default/tiddlers/{note}", {"X-Requested-With": "TiddlyWiki"}
@@ -182,7 +182,7 @@ async def test_tiddlywiki(folder: Path) -> None:
 @needs("npm")
 async def test_node_red(folder: Path) -> None:
     await run(folder, "npm", "install", "--silent", "--prefix", ".", "node-red")
-    async with deployed(folder, "--keep", "~") as town:
+    async with deployed(folder, "--volume", "~") as town:
         await survives(
             town,
             lambda at, note: town.ask(at, "POST", "/flow", json={"label": note, "nodes": []}),
@@ -197,5 +197,5 @@ async def test_postgresql_and_a_program_that_uses_it(folder: Path) -> None:
     (folder / "requirements.txt").write_text("pg8000\n")
     (folder / "start.sh").write_text(BESIDE_POSTGRESQL.format(programs=POSTGRESQL.parent))
     (folder / "app.py").write_text(USES_POSTGRESQL)
-    async with deployed(folder, "--command", "sh start.sh", "--keep", "/data") as town:
+    async with deployed(folder, "--command", "sh start.sh", "--volume", "/data") as town:
         await survives(town, lambda at, note: town.ask(at, "POST", f"/{note}"), 200, "/")

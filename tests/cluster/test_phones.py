@@ -155,7 +155,7 @@ async def test_a_calendar_program_has_a_password_at_any_gateway(house: House, tm
     with_packages(folder, "radicale")
     await deployed(anna, folder, 1)
     await eventually(lambda: located(anna, "calendar"), "the calendar runs")
-    given = json.loads(await colla(anna, "pass", "give", "diary", "calendar", "--json"))
+    given = json.loads(await colla(anna, "token", "create", "diary", "calendar", "--json"))
 
     async def known_as(fate: str) -> bool:
         return ("diary", fate) in [
@@ -169,6 +169,6 @@ async def test_a_calendar_program_has_a_password_at_any_gateway(house: House, tm
     url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
     assert await python(*diary) == "Lunch"
-    assert "counts no more" in await colla(anna, "pass", "revoke", "diary")
+    assert "Revoked the token" in await colla(anna, "token", "revoke", "diary")
     await eventually(lambda: known_as("revoked"), "Ben's computer has heard")
     assert await python(*diary) == "out"

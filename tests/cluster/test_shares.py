@@ -181,7 +181,7 @@ async def test_a_program_uses_up_the_quota_of_its_service_which_ends_with_it(gro
 
 async def test_a_member_takes_one_share_and_goes_together_with_whom_it_invited(group: Group) -> None:
     anna = await group.add("anna", replace(everything(), disk_bytes=1_000_000))
-    await colla(anna, "contribute", "--share", "25")
+    await colla(anna, "node", "contribute", "--share", "25")
     otto = await group.add("otto", GIVES_NOTHING, anna)
     twin = await group.add("twin", GIVES_NOTHING, otto)
     taken = []
@@ -191,7 +191,7 @@ async def test_a_member_takes_one_share_and_goes_together_with_whom_it_invited(g
     assert taken == ["runs", "kept", "refused", "no_capacity"]
     assert await group.put(anna, "anna", os.urandom(400_000)) == "kept"
 
-    assert "twin" in await colla(anna, "member", "remove", "otto", "--with-invited", "--yes")
+    assert "twin" in await colla(anna, "member", "rm", "otto", "--with-invited", "--yes")
     assert [member.name for member in await anna.ask(lambda client: client.members())] == ["anna"]
 
 
@@ -203,7 +203,7 @@ async def test_who_takes_a_freed_name_gets_nothing_that_was_allowed_to_it(group:
     await deploy(otto, group.app, "site", 1)
     assert await fate(otto, "site", "this member's services") == "refused"
 
-    assert "anna" in await colla(anna, "contribute", "--for", "anna")
+    assert "anna" in await colla(anna, "node", "contribute", "--allow-member", "anna")
     meant = (await otto.ask(lambda client: client.node())).member
     assert read_settings(anna.folder).contribution.members == (meant,)
     with pytest.raises(CollaError, match="no member called 'nobody'"):

@@ -113,7 +113,7 @@ async def test_apps_and_compose_files_come_to_work(club: Club, tmp_path: Path) -
 
     await eventually(advised, "why proposes a domain")
 
-    await colla("apps", "install", "pad", "--yes", "--env", "TITLE=Notes")
+    await colla("app", "install", "pad", "--yes", "--env", "TITLE=Notes")
     both = await eventually(lambda: page(attic, "pad"), "the new version answers")
     assert f"Pad {password}" in both and f"Notes {password}" in both, "its data and its password stayed"
 

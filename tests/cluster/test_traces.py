@@ -79,12 +79,12 @@ async def test_who_came_what_they_got_and_what_was_run(
 
         await eventually(heard, "the others hear of it")
         await anna.give_role("ben", "guest")
-        assert "colla secret set shop PASSWORD" in await shell(attic, "colla member remove ben --yes")
+        assert "colla secret set shop PASSWORD" in await shell(attic, "colla member rm ben --yes")
         assert any("colla secret set shop" in text for text in (await anna.status()).warnings)
         await anna.set_secrets("shop", {"PASSWORD": "second"})
         assert not any("colla secret set" in text for text in (await anna.status()).warnings)
 
-    audit = await shell(attic, "colla audit")
+    audit = await shell(attic, "colla group audit")
     told = (
         "let ben in",
         "invited by anna",

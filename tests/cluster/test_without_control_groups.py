@@ -96,7 +96,17 @@ async def test_where_nothing_counts_processes_no_stranger_s_program_runs(tmp_pat
 
     try:
         await attic.up()
-        command = [sys.executable, "-m", "colla", "contribute", "--give", "all", "--home", str(attic.home)]
+        command = [
+            sys.executable,
+            "-m",
+            "colla",
+            "node",
+            "contribute",
+            "--contribute",
+            "all",
+            "--home",
+            str(attic.home),
+        ]
         given = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         other.prepare(
             (await attic.ask(lambda client: client.invite(types.InviteRequest()))).ticket, GIVES_NOTHING
@@ -104,7 +114,7 @@ async def test_where_nothing_counts_processes_no_stranger_s_program_runs(tmp_pat
         await other.up()
         await run(other, "forks", FORKS)
         await eventually(refused)
-        assert "static and wasm only" in given.stderr
+        assert "only static and wasm" in given.stderr
         await run(attic, "own", FORKS)
         await eventually(lambda: page(attic, "own"))
     finally:

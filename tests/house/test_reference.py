@@ -61,7 +61,7 @@ def test_the_python_example_runs(tmp_path: Path) -> None:
     script = tmp_path / "example.py"
     script.write_text(example, "utf-8")
     with documents.Session() as session:
-        create = "colla group create our-club --computer attic --give all --no-lan"
+        create = "colla group create our-club --node-name attic --contribute all --no-lan"
         prepare = f"{create}\nmkdir site && echo '<h1>hello</h1>' > site/index.html"
         session.run(documents.Block("example", 1, prepare))
         printed = session.run(documents.Block("example", 2, f"python {script}"))

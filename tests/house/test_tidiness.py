@@ -24,7 +24,7 @@ WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "manag
 WORDS_NEVER_ALONE = WORDS_NEVER | {"state", "task", "host", "server", "misc", "common"}
 # What several modules may be called, since it means the same in each place: the core's side, the node's, the API's, the command's.
 NAMES_OF_ONE_MEANING = frozenset({
-    "__init__", "__main__", "communication", "computer", "data", "environment", "files", "members", "messages", "mounts",
+    "__init__", "__main__", "computer", "environment", "members", "messages", "mounts",
     "objects", "page", "passes", "replicas", "requests", "seat", "services",
 })  # fmt: skip
 FOLDERS = ("src", "tests", "benchmarks", "tools", "docs")

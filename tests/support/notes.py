@@ -116,7 +116,7 @@ class Town:
     async def data(
         self, at: Computer, true: Callable[[types.DataReport], object], name: str = "wiki"
     ) -> types.DataReport:
-        """What `colla data` says there, once that is true of it."""
+        """What `colla volume inspect` says there, once that is true of it."""
 
         async def found() -> types.DataReport:
             report = await at.ask(lambda client: client.data(name))

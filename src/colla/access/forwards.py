@@ -286,7 +286,7 @@ class Forwards:
             raise CollaError(
                 "service_unknown",
                 f"There is no service called {host_name}.",
-                "See which there are: colla services",
+                "See which there are: colla ls",
             )
         what = f"the forward to {host_name}"
         way, kind = port_called(located, to) if to else None, Forward

@@ -240,7 +240,7 @@ NOT_LET_IN = Notice(
     "login_required",
     "This door is somebody's own",
     "Only programs of the member who runs this computer's node, and browsers that the member let in, pass here.",
-    "If that is you: `colla dashboard --enter` prints an address that lets this browser in.",
+    "If that is you: `colla dashboard --login` prints an address that lets this browser in.",
 )
 MADE_ELSEWHERE = Notice(
     403,

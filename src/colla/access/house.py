@@ -61,7 +61,7 @@ PASS_NEEDED = Notice(
     "token_required",
     "This needs a pass",
     "None was shown that counts here. It may have expired, or was taken back.",
-    "A member gives one with `colla pass give`. Its password goes with any user name.",
+    "A member gives one with `colla token create`. Its password goes with any user name.",
 )
 NOT_AT_HOME = Notice(
     403,

@@ -1,4 +1,4 @@
-"""The command line: a face of `colla.Client`. `cli.up` and `cli.demo` alone start something."""
+"""The `colla` command line, built on `colla.Client`. Only `cli.up` and `cli.demo` start nodes."""
 
 from __future__ import annotations
 
@@ -7,39 +7,38 @@ import os
 import sys
 
 FIRST_HELP = """\
-colla keeps a group's services alive on the computers that its members own.
+colla keeps a group's services running on the computers that its members own.
 
-Begin
-  colla group create NAME   found a group on this computer
-  colla invite              let a friend in
-  colla join                join a group to which you were invited
-  colla pass give NAME      let a phone in the house use the services
-  colla deploy FOLDER       give the group a web site or a program
+Get started
+  colla group create NAME   Create a group and start its first node
+  colla invite              Invite a person, who then runs `colla join`
+  colla deploy PATH         Deploy a website, a program or a Compose app
+  colla token create NAME   Give a phone on your network access to services
 
-Look
-  colla dashboard           the group's page, in your browser
-  colla status              who is here, and what answers
-  colla why SERVICE         where it runs, and what is missing
-  colla data SERVICE        where its data are; going back, taking them away
-  colla doctor              what is wrong with this computer
+Inspect
+  colla dashboard           Open the dashboard in your browser
+  colla status              Show the state of all nodes and services
+  colla ls                  List services (also: ps, inspect, logs)
+  colla why SERVICE         Explain where a service runs and what it lacks
+  colla snapshot ls SERVICE List the snapshots that you can restore
+  colla doctor              Check this node for problems
 
-Your computer, your word
-  colla contribute          see or change what it gives
-  colla pause               run nothing for now (colla resume)
-  colla down                switch colla off here (colla up)
+Manage this node
+  colla node contribute     Show or change the resources that it contributes
+  colla up -d, colla down   Start or stop this node
 
 More
-  colla help [COMMAND]      all commands (files, messages, members…), or one
+  colla help [COMMAND]      List all commands, or explain one
 """
-"""For a screen of 80 by 24."""
+"""The output of `colla --help`. It fits a screen of 80 columns by 24 lines."""
 
 
 def main() -> None:
-    """The program `colla`."""
+    """Run the command that `sys.argv` names."""
     words = sys.argv[1:]
     # A shell asks for completions by a variable, without any word.
     if words in ([], ["--help"], ["-h"]) and "_COLLA_COMPLETE" not in os.environ:
-        sys.stdout.write(FIRST_HELP)
+        _print_first_help()
         return
     # What is not needed is not imported: a command shall begin at once.
     # What is imported stays to the end, so looking for garbage in it, now and at exit, is time lost.
@@ -48,24 +47,17 @@ def main() -> None:
 
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
-    if not {"--help", "-h"}.isdisjoint(words):
-        _import_help()
-    app = program(words[0] if words else "")
+    app = program(*words[:3])
     gc.freeze()
     gc.enable()
     app(words, prog_name="colla")
 
 
-def _import_help() -> None:
-    """Import what typer shows help with, but not its Markdown and tracebacks: we have none, and they take a third of the time."""
-    from types import ModuleType
+def _print_first_help() -> None:
+    import shutil
 
-    unused = ("rich.markdown", "rich.traceback")
-    for name in unused:
-        module = sys.modules[name] = ModuleType(name)
-        module.__getattr__ = lambda wanted: type(wanted, (), {})  # type: ignore[method-assign]
-    try:
-        import typer.rich_utils  # noqa: F401
-    finally:
-        for name in unused:
-            del sys.modules[name]
+    from colla.cli.wrapping import wrap_words
+
+    width = shutil.get_terminal_size().columns
+    for line in FIRST_HELP.splitlines():
+        sys.stdout.write("\n".join(wrap_words(line, width, indent=4 if line.startswith(" ") else 0)) + "\n")

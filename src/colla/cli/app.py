@@ -1,4 +1,4 @@
-"""The program `colla`: all commands, in panels."""
+"""The command tree of `colla`. A command's module is imported only when that command is needed."""
 
 from __future__ import annotations
 
@@ -8,71 +8,184 @@ from typing import Annotated
 
 import typer
 
-import colla
-from colla.cli.command import GROUP_PANEL, commands
+from colla.cli.command import CommandGroup, command, commands
 
 HELP = """\
-Keep a group's services alive on the computers that its members own.
+colla keeps a group's services running on the computers that its members own.
 
-No server, no coordinator: any computer of the group can be unplugged at any moment, \
-and each member alone decides what their own give.
+There is no central server. Any node can go offline at any time, and each member decides what their own \
+nodes contribute.
 """
-EPILOG = """\
-[bold]Begin[/bold]
-
-$ colla group create our-club
-
-$ colla invite
-
-$ colla deploy ./site
-
-[bold]Exit codes[/bold]
-
-0 done · 1 refused or failed · 2 used wrongly · 3 colla does not run on this computer · 4 what was named is not there
-
-5 did not happen in time · 130 interrupted
-
-[bold]In scripts[/bold]
-
-In a pipe, lists are lines with columns separated by tabs; --json answers in JSON. Errors stand on stderr.
-"""
-
-MODULES = {
-    "members": "group invite members nodes status audit tickets revoke rename adopt delegate member node",
-    "services": "deploy services show activate deactivate runs-on scale eliminate rm logs stats why",
-    "apps": "apps",
-    "data": "data rollback",
-    "secret": "secret",
-    "use": "dashboard open locate exec forward",
-    "passes": "pass",
-    "files": "object put get ls",
-    "communication": "send inbox events presence notices",
-    "up": "group join up demo",
-    "computer": "down log contribute drain pause resume leave connect",
-    "autostart": "autostart",
-    "environment": "environment",
-    "doctor": "doctor",
+EXIT_CODE_MEANINGS = {
+    0: "Success.",
+    1: "The operation failed or was refused.",
+    2: "The command line is invalid.",
+    3: "This node is not running.",
+    4: "The named item does not exist.",
+    5: "The operation timed out.",
+    130: "The command was interrupted.",
 }
-"""The modules of `cli` in the order of the help, and the commands that the `add` of each declares."""
+EPILOG = "\n".join(
+    [
+        "Exit codes:",
+        *(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODE_MEANINGS.items()),
+        "",
+        "In a pipe, tables are printed as tab-separated lines without headings. Use --json for JSON output. "
+        "Errors go to stderr.",
+    ]
+)
+
+COMMAND_GROUPS = {
+    "service": "Manage services.",
+    "volume": "Manage the replicated volumes of stateful services.",
+    "snapshot": "Manage the snapshots of a volume.",
+    "trash": "List and restore removed services whose volumes are still stored.",
+    "secret": "Manage the secrets of a service.",
+    "app": "Browse and install apps from app catalogs.",
+    "app catalog": "Manage the app catalogs on this computer.",
+    "group": "Create, join, leave and inspect groups.",
+    "member": "Manage the members of the group.",
+    "invite": "Manage invites. `colla invite` is short for `colla invite create`.",
+    "token": "Manage access tokens for phones and visitors.",
+    "node": "Manage this node and the other nodes of the group.",
+    "object": "Store and retrieve files in the group's object store.",
+    "message": "Exchange messages with other members.",
+    "environment": "Manage the execution environments of this node.",
+}
+DEFAULT_SUBCOMMANDS = {"invite": "create"}
+COMMANDS = {
+    "service deploy": "deploy.deploy",
+    "service ls": "services.list_services",
+    "service ps": "services.list_replicas",
+    "service inspect": "services.inspect_service",
+    "service logs": "services.logs",
+    "service exec": "use.execute",
+    "service stats": "services.stats",
+    "service scale": "services.scale",
+    "service activate": "services.activate",
+    "service deactivate": "services.deactivate",
+    "service restart": "services.restart",
+    "service rollback": "snapshots.rollback",
+    "service rm": "services.remove_service",
+    "service why": "services.why",
+    "service open": "use.open_service",
+    "service port-forward": "use.port_forward",
+    "service rename": "services.rename_service",
+    "service transfer": "services.transfer_service",
+    "service delegate": "services.delegate",
+    "service allow": "services.allow",
+    "volume ls": "volumes.list_volumes",
+    "volume inspect": "volumes.inspect_volume",
+    "volume scale": "volumes.scale_volume",
+    "volume export": "volumes.export_volume",
+    "volume restore": "volumes.restore_volume",
+    "volume failover": "volumes.force_failover",
+    "snapshot ls": "snapshots.list_snapshots",
+    "snapshot create": "snapshots.create_snapshot",
+    "snapshot restore": "snapshots.restore_snapshot",
+    "snapshot clone": "snapshots.clone_snapshot",
+    "snapshot rm": "snapshots.remove_snapshot",
+    "trash ls": "services.list_trash",
+    "trash restore": "services.restore_from_trash",
+    "secret set": "secret.set_secrets",
+    "secret ls": "secret.list_secrets",
+    "secret show": "secret.show_secrets",
+    "secret rm": "secret.remove_secret",
+    "app ls": "apps.list_apps",
+    "app inspect": "apps.inspect_app",
+    "app install": "apps.install",
+    "app catalog add": "apps.add_catalog",
+    "app catalog update": "apps.update_catalogs",
+    "app catalog rm": "apps.remove_catalog",
+    "group create": "up.create",
+    "group join": "up.join",
+    "group leave": "groups.leave",
+    "group ls": "groups.list_groups",
+    "group inspect": "groups.inspect_group",
+    "group audit": "groups.audit",
+    "member ls": "members.list_members",
+    "member role": "members.set_role",
+    "member rename": "members.rename_member",
+    "member rm": "members.remove_member",
+    "invite create": "invites.create_invite",
+    "invite ls": "invites.list_invites",
+    "invite revoke": "invites.revoke_invite",
+    "token create": "tokens.create_token",
+    "token ls": "tokens.list_tokens",
+    "token revoke": "tokens.revoke_token",
+    "node ls": "nodes.list_nodes",
+    "node inspect": "nodes.inspect_node",
+    "node rename": "nodes.rename_node",
+    "node rm": "nodes.remove_node",
+    "node contribute": "local_node.contribute",
+    "node drain": "local_node.drain",
+    "node pause": "local_node.pause",
+    "node resume": "local_node.resume",
+    "node connect": "local_node.connect",
+    "node autostart": "autostart.autostart",
+    "node logs": "local_node.node_logs",
+    "node events": "event_streams.node_events",
+    "object put": "objects.put",
+    "object get": "objects.get",
+    "object ls": "objects.list_objects",
+    "object inspect": "objects.inspect_object",
+    "object rm": "objects.remove_object",
+    "object share": "objects.share",
+    "object check": "objects.check",
+    "message send": "messages.send",
+    "message ls": "messages.list_messages",
+    "environment add": "environment.add_environment",
+    "environment ls": "environment.list_environments",
+    "environment rm": "environment.remove_environment",
+    "environment check": "environment.check",
+    "status": "nodes.status",
+    "dashboard": "use.dashboard",
+    "doctor": "doctor.doctor",
+    "events": "event_streams.group_events",
+    "up": "up.up",
+    "down": "local_node.down",
+    "version": "doctor.show_version",
+}
+"""Maps each command to the module in `colla.cli` and the function that implement it, in help order."""
+SERVICE_SHORTCUTS = (
+    "deploy", "ls", "ps", "inspect", "logs", "exec", "stats", "scale", "activate", "deactivate", "restart",
+    "rollback", "rm", "why", "open", "port-forward",
+)  # fmt: skip
+ALIASES = {
+    **{verb: f"service {verb}" for verb in SERVICE_SHORTCUTS},
+    "start": "service activate",
+    "stop": "service deactivate",
+    "service start": "service activate",
+    "service stop": "service deactivate",
+    "join": "group join",
+}
 
 
-def _show_version(wanted: bool) -> None:
-    if wanted:
-        sys.stdout.write(f"colla {colla.__version__}\n")
+def _print_version(requested: bool) -> None:
+    if requested:
+        from colla.version import build_version
+
+        sys.stdout.write(f"colla {build_version()}\n")
         raise typer.Exit
 
 
 def main(
     version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version.")
     ] = False,
 ) -> None:
-    """The options before the command."""
+    """Declare the options that precede the command."""
 
 
-def program(asked: str = "") -> typer.Typer:
-    """With only the command that is asked for, so that it begins at once; with all for any other word."""
+def program(*words: str) -> typer.Typer:
+    """Build the Typer application.
+
+    Args:
+        words: The start of the command line. If it names a command, only that command is loaded, which keeps
+            start-up fast. Otherwise all commands are loaded, for help, completion and suggestions.
+    """
     app = typer.Typer(
+        cls=CommandGroup,
         help=HELP,
         epilog=EPILOG,
         no_args_is_help=True,
@@ -81,17 +194,32 @@ def program(asked: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["--help", "-h"]},
     )
     app.callback()(main)
-    group_app = commands("Found a group, or show this one.")
-    app.add_typer(group_app, name="group", rich_help_panel=GROUP_PANEL)
-    needed = [name for name, words in MODULES.items() if asked in words.split()]
-    for name in needed or MODULES:
-        module = importlib.import_module(f"colla.cli.{name}")
-        if "group" in MODULES[name].split():
-            module.add(app, group_app)
-        else:
-            module.add(app)
-    if needed:
-        # typer would build the options of all commands to run one.
-        app.registered_commands = [one for one in app.registered_commands if one.name == asked]
-        app.registered_groups = [one for one in app.registered_groups if one.name == asked]
+    groups = {"": app}
+    for path in _select_commands(words):
+        parent, _, name = path.rpartition(" ")
+        target = ALIASES.get(path, path)
+        module, _, function = COMMANDS[target].partition(".")
+        body = getattr(importlib.import_module(f"colla.cli.{module}"), function)
+        is_shortcut = not parent and target.startswith("service ")
+        section = "Shortcuts for `colla service`" if is_shortcut else "Commands"
+        verb = target.rpartition(" ")[2]
+        summary = "" if verb == name else f"Alias of `{verb}`."
+        command(_command_group(groups, parent), section, name=name, summary=summary)(body)
     return app
+
+
+def _select_commands(words: tuple[str, ...]) -> list[str]:
+    paths = [*COMMANDS, *ALIASES]
+    return (
+        [path for path in paths if tuple(path.split()) == words[: len(path.split())]]
+        or [path for path in paths if path.split()[:1] == list(words[:1])]
+        or paths
+    )
+
+
+def _command_group(groups: dict[str, typer.Typer], path: str) -> typer.Typer:
+    if path not in groups:
+        parent, _, name = path.rpartition(" ")
+        groups[path] = commands(COMMAND_GROUPS[path], DEFAULT_SUBCOMMANDS.get(path, ""))
+        _command_group(groups, parent).add_typer(groups[path], name=name, rich_help_panel="Command groups")
+    return groups[path]

@@ -1,4 +1,4 @@
-"""Commands on the shelf: catalogues of ready apps, what each needs and keeps, installing one."""
+"""`colla app`: commands that manage app catalogs and install apps from them."""
 
 from __future__ import annotations
 
@@ -7,38 +7,28 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import (
-    SERVICES_PANEL,
-    WAIT_S,
-    Here,
-    TimeoutOption,
-    WaitOption,
-    YesOption,
-    command,
-    commands,
-    understood,
-)
-from colla.cli.output import count_text, list_text, parse_pairs, parse_size, size_text
-from colla.cli.secret import read_values
-from colla.cli.services import (
+from colla.cli.command import WAIT_S, Here, TimeoutOption, WaitOption, YesOption, understood
+from colla.cli.deploy import (
+    ConsistencyOption,
     DomainOption,
     InternetOption,
     MemoryOption,
     PublicOption,
     RunsOnOption,
     SecretsOption,
-    WritesOption,
     deploy_compose,
 )
+from colla.cli.output import count_text, list_text, parse_pairs, parse_size, size_text
+from colla.cli.secret import read_values
 from colla.model.errors import CollaError
 
 if TYPE_CHECKING:
     from colla.client.shelf import App, Shelf
 
-AppArgument = Annotated[str, typer.Argument(metavar="APP", help="Its name on the shelf.")]
-SourceArgument = Annotated[str, typer.Argument(metavar="CATALOGUE", help="Its address or file.")]
+AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the app in the catalog.")]
+SourceArgument = Annotated[str, typer.Argument(metavar="CATALOG", help="The URL or path of the catalog.")]
 FromOption = Annotated[
-    str, typer.Option("--from", help="A catalogue's address or file, instead of the shelf.")
+    str, typer.Option("--from", metavar="CATALOG", help="Use this URL or file instead of the added catalogs.")
 ]
 
 
@@ -53,16 +43,25 @@ def _apps(here: Here, source: str, only: str = "") -> list[App]:
 
     apps = list(read_catalogue(source, only).apps) if source else _shelf(here).apps()
     if not apps:
-        raise CollaError("not_found", "The shelf is empty: `colla apps add CATALOGUE` fills it.", HOW)
+        raise CollaError(
+            "not_found", "There are no apps. Add a catalog with `colla app catalog add CATALOG`.", HOW
+        )
     return [find_app(apps, only)] if only else apps
 
 
-async def list_(
+async def list_apps(
     here: Here,
-    word: Annotated[str, typer.Argument(help="Only those of which this is said.")] = "",
+    word: Annotated[
+        str, typer.Argument(help="List only apps with this word in the name, description or tags.")
+    ] = "",
     source: FromOption = "",
 ) -> None:
-    """List the apps on the shelf, with what each needs and keeps. `colla apps` alone does the same."""
+    """List the apps in the app catalogs.
+
+    Examples:
+        colla app ls
+        colla app ls wiki
+    """
     apps = [
         one
         for one in _apps(here, source)
@@ -70,7 +69,7 @@ async def list_(
     ]
     here.out.rows(
         [replace(one, compose="") for one in apps],
-        ("APP", "NEEDS", "KEEPS", "ABOUT"),
+        ("APP", "NEEDS", "VOLUMES", "DESCRIPTION"),
         lambda one: (
             one.name,
             _needs(one),
@@ -83,25 +82,29 @@ async def list_(
 def _needs(app: App) -> str:
     answers = sum(one.required for one in app.questions)
     return (
-        "refused"
+        "unsupported"
         if app.refused
-        else size_text(app.memory_bytes) + (f", {count_text(answers, 'answer')}" if answers else "")
+        else size_text(app.memory_bytes) + (f", {count_text(answers, 'setting')}" if answers else "")
     )
 
 
-async def show(here: Here, app: AppArgument, source: FromOption = "") -> None:
-    """Show what an app will need, what it keeps, and what can be chosen."""
+async def inspect_app(here: Here, app: AppArgument, source: FromOption = "") -> None:
+    """Show the images, memory, volumes and settings of an app.
+
+    Examples:
+        colla app inspect ghost
+    """
     (found,) = _apps(here, source, app)
     if here.out.json:
         here.out.answer(found)
         return
-    lines = [("app", found.name), ("about", found.slogan), ("its page", found.documentation)]
-    lines += [("refused", one) for one in found.refused] or [
+    lines = [("app", found.name), ("description", found.slogan), ("documentation", found.documentation)]
+    lines += [("unsupported", one) for one in found.refused] or [
         ("images", list_text(found.images)),
-        ("memory", f"{size_text(found.memory_bytes)} at a guess; --memory gives more"),
-        ("keeps", list_text(found.keeps) or "only what its images declare"),
-        ("generates", list_text(found.generated)),
-        *(("asks for", one.name) for one in found.questions if one.required),
+        ("memory", f"{size_text(found.memory_bytes)} (estimated; change it with --memory)"),
+        ("volumes", list_text(found.keeps, "only those that its images declare")),
+        ("generated secrets", list_text(found.generated)),
+        *(("required setting", one.name) for one in found.questions if one.required),
         *(("--env", f"{one.name}={one.default}") for one in found.questions if not one.required),
     ]
     here.out.pairs(line for line in lines if line[1])
@@ -111,24 +114,31 @@ async def install(
     here: Here,
     app: AppArgument,
     source: FromOption = "",
-    name: Annotated[str | None, typer.Option("--name", help="The service's name; else the app's.")] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", help="The service name. Default: the app's name.")
+    ] = None,
     env: Annotated[
-        list[str] | None, typer.Option("--env", help="NAME=VALUE for what can be chosen; repeat it.")
+        list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set an app setting. Repeatable.")
     ] = None,
     secrets: SecretsOption = None,
     memory: MemoryOption = "",
     internet: InternetOption = None,
     who: RunsOnOption = None,
-    writes: WritesOption = "",
+    writes: ConsistencyOption = "",
     public: PublicOption = None,
     domain: DomainOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Install an app: ask for what must be chosen, generate its passwords, fetch its images, deploy it.
+    """Install an app as a service.
 
-    Installing it again brings it up to date; its data, passwords and choices stay.
+    The command asks for required settings, generates passwords, fetches the images and deploys the app. Run it
+    again to update the app; its volume, passwords and settings are kept.
+
+    Examples:
+        colla app install ghost
+        colla app install ghost --name blog --from ./apps.json
     """
     from colla.client.deploying import Said
     from colla.client.shelf import unpacked
@@ -147,51 +157,49 @@ async def install(
     )
     async with here.client() as client:
         if any(one.name == said.name for one in await client.services()):
-            there = f"There is a service called {said.name} already"
+            there = f"A service named {said.name} already exists"
             here.confirm(
-                f"{there}. Put this in its place, with its data?",
+                f"{there}. Replace it with this app and keep its volume?",
                 yes,
-                f"{there}; --name chooses another name.",
+                f"{there}. Use --name to choose another name.",
             )
     with unpacked(found, said) as (path, known):
         await deploy_compose(here, path, replace(known, secret=tuple(values)), timeout if wait else None)
 
 
-async def add_(here: Here, source: SourceArgument) -> None:
-    """Put a catalogue in Coolify's format on this computer's shelf."""
+async def add_catalog(here: Here, source: SourceArgument) -> None:
+    """Add an app catalog in Coolify's format.
+
+    Examples:
+        colla app catalog add https://example.org/apps.json
+    """
     with here.out.progress(f"Reading {source}"):
         catalogue = _shelf(here).add(source)
     fit = sum(not one.refused for one in catalogue.apps)
-    text = f"{count_text(len(catalogue.apps), 'app')} on the shelf from there; {fit} can run in a group."
+    text = f"Added {count_text(len(catalogue.apps), 'app')}, of which {fit} can run in a group."
     if catalogue.left_out:
         here.out.warn(
-            f"{catalogue.left_out} of its names stay those of another catalogue, until that is removed and this read anew."
+            f"Skipped {count_text(catalogue.left_out, 'app')}, because another catalog uses the same names. "
+            "To use this catalog's versions, remove the other catalog and add this one again."
         )
     here.out.result({"source": catalogue.source, "apps": len(catalogue.apps), "accepted": fit}, text)
 
 
-async def update(here: Here) -> None:
-    """Read all catalogues anew. What is installed stays as it is."""
+async def update_catalogs(here: Here) -> None:
+    """Reload all app catalogs. Installed apps are not changed.
+
+    Examples:
+        colla app catalog update
+    """
     for catalogue in _shelf(here).catalogues():
-        await add_(here, catalogue.source)
+        await add_catalog(here, catalogue.source)
 
 
-async def remove(here: Here, source: SourceArgument) -> None:
-    """Take a catalogue off the shelf. What is installed stays."""
+async def remove_catalog(here: Here, source: SourceArgument) -> None:
+    """Remove an app catalog. Installed apps are not changed.
+
+    Examples:
+        colla app catalog rm ./apps.json
+    """
     _shelf(here).remove(source)
-    here.out.result({"source": source}, f"{source} is off the shelf.")
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands."""
-    apps = commands("A shelf of ready apps: list, show, install.", "list", alone=True)
-    app.add_typer(apps, name="apps", rich_help_panel=SERVICES_PANEL)
-    command(apps, SERVICES_PANEL, name="list", examples=("colla apps", "colla apps list wiki"))(list_)
-    command(apps, SERVICES_PANEL, examples=("colla apps show ghost",))(show)
-    installing = ("colla apps install ghost", "colla apps install ghost --name blog --from ./apps.json")
-    command(apps, SERVICES_PANEL, examples=installing)(install)
-    command(apps, SERVICES_PANEL, name="add", examples=("colla apps add https://example.org/apps.json",))(
-        add_
-    )
-    command(apps, SERVICES_PANEL, examples=("colla apps update",))(update)
-    command(apps, SERVICES_PANEL, examples=("colla apps remove ./apps.json",))(remove)
+    here.out.result({"source": source}, f"Removed the catalog {source}.")

@@ -1,4 +1,4 @@
-"""`colla autostart`: let the node start with the computer, by a systemd user unit or a launchd agent.
+"""`colla node autostart`: starts the node at login, through a systemd user unit or a launchd agent.
 
 Writes files that the system reads when the user logs in; runs nothing itself, so that its only effect is what it shows.
 """
@@ -13,13 +13,13 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import COMPUTER_PANEL, Here, command
+from colla.cli.command import Here
 from colla.model.errors import CollaError
 
 SYSTEMD_RUNS = Path("/run/systemd/system")
 UNIT = """\
 [Unit]
-Description=colla: this computer's node of the group {group}
+Description=colla node for the group {group}
 After=network-online.target
 Wants=network-online.target
 
@@ -27,7 +27,7 @@ Wants=network-online.target
 ExecStart={command}
 Restart=on-failure
 RestartSec=5
-# The programs of the environments are the node's to stop; after a crash the replicas run on and are found again.
+# The node stops its own child processes. After a crash, replicas keep running and the node reattaches to them.
 KillMode=process
 TimeoutStopSec=60
 
@@ -46,13 +46,16 @@ class Autostart(msgspec.Struct, frozen=True):
 
 async def autostart(
     here: Here,
-    remove: Annotated[
-        bool, typer.Option("--remove", help="Do not start with the computer any more.")
-    ] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="Turn automatic start off.")] = False,
 ) -> None:
-    """Start this computer's node with the computer; in several groups all nodes, unless --group names one.
+    """Start this node automatically when you log in.
 
-    Writes a systemd user unit (Linux) or a launchd agent (macOS) for each and says what is left to do; it starts nothing now.
+    The command writes a systemd user unit on Linux or a launchd agent on macOS. It does not start the node now.
+    Without --group, it applies to all groups on this computer.
+
+    Examples:
+        colla node autostart
+        colla node autostart --remove
     """
     names: list[str] = []
     then: list[str] = []
@@ -61,8 +64,8 @@ async def autostart(
         if plan is None:
             raise CollaError(
                 "not_supported",
-                "colla knows no way to start with this system by itself.",
-                f"Let the system run this at login: {shlex.join(node_command(sys.executable, folder))}",
+                "Automatic start is not supported on this operating system.",
+                f"Configure the system to run this at login: {shlex.join(node_command(sys.executable, folder))}",
             )
         if remove:
             _remove(plan)
@@ -74,7 +77,7 @@ async def autostart(
         here.out.answer({"removed" if remove else "written": names})
         return
     for name in names:
-        here.out.say(f"{'removed' if remove else 'written'}: {name}")
+        here.out.say(f"{'Removed' if remove else 'Wrote'} {name}")
     for line in () if remove else then:
         here.out.note(line)
 
@@ -84,11 +87,9 @@ def offer_autostart(here: Here, folder: Path) -> None:
     plan = plan_autostart(sys.platform, Path.home(), folder.absolute(), sys.executable)
     if plan is None or not here.out.can_ask or (sys.platform == "linux" and not SYSTEMD_RUNS.exists()):
         return
-    if here.out.ask(
-        "Start colla whenever you log in, so that the group can count on this computer?", default=True
-    ):
+    if here.out.ask("Start this node automatically when you log in?", default=True):
         _write(plan)
-        here.out.note("It will. `colla autostart --remove` ends that.")
+        here.out.note("Automatic start is on. Turn it off with `colla node autostart --remove`.")
 
 
 def node_command(python: str, folder: Path) -> list[str]:
@@ -108,8 +109,8 @@ def plan_autostart(platform: str, home: Path, folder: Path, python: str) -> Auto
             # This link is what `systemctl --user enable` makes.
             links={str(units / "default.target.wants" / name): str(units / name)},
             then=(
-                "It starts when you log in. To start it with the computer, before you log in: loginctl enable-linger",
-                f"To start it now: systemctl --user daemon-reload && systemctl --user start {name}",
+                "The node starts when you log in. To start it at boot instead, run `loginctl enable-linger`.",
+                f"To start it now, run `systemctl --user daemon-reload && systemctl --user start {name}`.",
             ),
         )
     if platform == "darwin":
@@ -126,7 +127,9 @@ def plan_autostart(platform: str, home: Path, folder: Path, python: str) -> Auto
                 "AbandonProcessGroup": True,
             }
         )
-        then = (f"It starts when you log in. To start it now: launchctl load {shlex.quote(str(path))}",)
+        then = (
+            f"The node starts when you log in. To start it now, run `launchctl load {shlex.quote(str(path))}`.",
+        )
         return Autostart({str(path): content}, {}, then)
     return None
 
@@ -152,8 +155,3 @@ def _write(plan: Autostart) -> None:
 def _remove(plan: Autostart) -> None:
     for name in (*plan.links, *plan.files):
         Path(name).unlink(missing_ok=True)
-
-
-def add(app: typer.Typer) -> None:
-    """Declare the command."""
-    command(app, COMPUTER_PANEL, examples=("colla autostart", "colla autostart --remove"))(autostart)

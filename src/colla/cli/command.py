@@ -26,12 +26,21 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
-from colla.cli.output import Output
+from colla.cli.completion import complete_services
+from colla.cli.help_text import format_help
+from colla.cli.output import Output, stored_on_text
 from colla.client import home as folders
 from colla.client.client import Client
-from colla.client.types import FailureReport, RoomRequest, ServiceReport, WhyLineReport, WhyReport
+from colla.client.types import (
+    ChangedAnswer,
+    FailureReport,
+    RoomRequest,
+    ServiceReport,
+    WhyLineReport,
+    WhyReport,
+)
 from colla.model.errors import CollaError
 
 OK, FAILED, WRONG_USE, NOT_RUNNING, NOT_THERE, TOO_LATE, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
@@ -52,29 +61,28 @@ WAIT_S = 60.0
 T = TypeVar("T")
 Given = TypeVar("Given")
 
-GROUP_PANEL, SERVICES_PANEL, USE_PANEL, SHARE_PANEL, COMPUTER_PANEL, TRY_PANEL = (
-    "Group",
-    "Services",
-    "Use",
-    "Share",
-    "My computer",
-    "Try it",
-)
-SHARED_PANEL = "Shared options"
+SHARED_PANEL = "Global options"
 
 GroupOption = Annotated[
     str | None,
-    typer.Option("--group", "-g", help="Which group, where there are several.", rich_help_panel=SHARED_PANEL),
+    typer.Option(
+        "--group",
+        "-g",
+        help="The group to use, if this computer is in several.",
+        rich_help_panel=SHARED_PANEL,
+    ),
 ]
 HomeOption = Annotated[
     Path | None,
     typer.Option(
-        "--home", help="The folder of all groups.", envvar=folders.HOME_VARIABLE, rich_help_panel=SHARED_PANEL
+        "--home",
+        metavar="DIRECTORY",
+        help=f"The data directory. Default: ${folders.HOME_VARIABLE}, or the platform's data directory.",
+        envvar=folders.HOME_VARIABLE,
+        rich_help_panel=SHARED_PANEL,
     ),
 ]
-JsonOption = Annotated[
-    bool, typer.Option("--json", help="Answer in JSON, for programs.", rich_help_panel=SHARED_PANEL)
-]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.", rich_help_panel=SHARED_PANEL)]
 
 SHARED: dict[str, tuple[object, object]] = {
     "group": (None, GroupOption),
@@ -82,15 +90,19 @@ SHARED: dict[str, tuple[object, object]] = {
     "json": (False, JsonOption),
 }
 
-ServiceArgument = Annotated[str, typer.Argument(metavar="NAME", help="The service.")]
+ServiceArgument = Annotated[
+    str, typer.Argument(metavar="SERVICE", help="The name of the service.", autocompletion=complete_services)
+]
+NewNameArgument = Annotated[str, typer.Argument(metavar="NEW_NAME", help="The new name.")]
+ReasonOption = Annotated[str, typer.Option("--reason", help="The reason, which all members can read.")]
 WaitOption = Annotated[
-    bool, typer.Option("--wait/--no-wait", help="Wait until the copies answer (the default) or not.")
+    bool, typer.Option("--wait/--no-wait", help="Wait until the replicas are ready (the default).")
 ]
-TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="How many seconds to wait at most.")]
-VerboseOption = Annotated[
-    bool, typer.Option("--verbose", "-v", help="Show the inner workings too, in their own words.")
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", metavar="SECONDS", min=0.0, help="The maximum time to wait.")
 ]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show internal details.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 class Here:
@@ -120,46 +132,72 @@ class Here:
     def confirm(self, question: str, yes: bool, unchanged: str = "Nothing was changed.") -> None:
         """Go on only if the person wants it; `yes` says so beforehand. Raises `CollaError("not_confirmed")`."""
         if not yes and not self.out.ask(question, default=False):
-            raise CollaError("not_confirmed", unchanged, "Confirm it, or give --yes.")
+            raise CollaError("not_confirmed", unchanged, "Confirm the prompt, or pass --yes.")
 
 
 Body = Callable[..., Awaitable[None]]
+
+
+class WrappedHelpCommand(TyperCommand):
+    """A command whose help wraps at word boundaries."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(format_help(self, ctx))
+
+
+class CommandGroup(TyperGroup):
+    """A group of commands whose help wraps at word boundaries."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(format_help(self, ctx))
 
 
 def command(
     app: typer.Typer,
     panel: str,
     *,
-    examples: tuple[str, ...],
+    examples: tuple[str, ...] = (),
     name: str | None = None,
-    hidden: bool = False,
+    summary: str = "",
     shared: Iterable[str] = SHARED,
 ) -> Callable[[Body], Body]:
-    """Declare a command. `examples` stand at the end of its help, without the `$`; `shared` names the shared options it has."""
+    """Return a decorator that registers a function as a command of `app`. Its docstring is the help text.
+
+    Args:
+        panel: The section of the parent's help that lists the command.
+        examples: Example command lines. The default is the lines below `Examples:` in the docstring.
+        summary: The text in the parent's help. The default is the first sentence of the docstring.
+        shared: The global options that the command accepts.
+    """
 
     def declare(body: Body) -> Body:
+        text, _, documented = (inspect.getdoc(body) or "").partition("\n\nExamples:\n")
+        lines = [f"  $ {example.strip()}" for example in examples or documented.splitlines()]
         app.command(
             name=name or body.__name__.replace("_", "-"),
-            help=_flowing(inspect.getdoc(body) or ""),
-            short_help=_first_sentence(inspect.getdoc(body) or ""),
-            epilog=_epilog(examples),
+            cls=WrappedHelpCommand,
+            help=_flowing(text),
+            short_help=summary or _first_sentence(text),
+            epilog="\n".join(["Examples:", *lines]),
             rich_help_panel=panel,
-            hidden=hidden,
         )(_entry(body, shared))
         return body
 
     return declare
 
 
-def commands(about: str, usual: str = "", *, alone: bool = False) -> typer.Typer:
-    """A name with commands below it. Words that name none of them are for the `usual` one; with `alone` that runs without any too."""
+def commands(about: str, default: str = "") -> typer.Typer:
+    """Create a command group. If no subcommand is given, it runs `default` or else prints its help."""
 
-    class Group(TyperGroup):
+    class GroupWithDefault(CommandGroup):
         def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-            unnamed = args[0] not in (*self.commands, *ctx.help_option_names) if args else alone
-            return super().parse_args(ctx, [usual, *args] if usual and unnamed else args)
+            omitted = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+            # Shell completion must still offer the subcommands after the bare group name.
+            completing = ctx.resilient_parsing and not args
+            return super().parse_args(ctx, [default, *args] if omitted and not completing else args)
 
-    return typer.Typer(cls=Group, help=about, no_args_is_help=True, rich_markup_mode="rich")
+    cls = GroupWithDefault if default else CommandGroup
+    return typer.Typer(cls=cls, help=about, no_args_is_help=True, rich_markup_mode="rich")
 
 
 def understood(parse: Callable[[Given], T], given: Given, option: str) -> T:
@@ -172,7 +210,14 @@ def understood(parse: Callable[[Given], T], given: Given, option: str) -> T:
 
 def node_stopped(what: str = "The node stopped.") -> CollaError:
     """Why a stream that goes on until Ctrl-C has ended."""
-    return CollaError("not_running", what, "Start it with `colla up`.")
+    return CollaError("not_running", what, "Start it with `colla up -d`.")
+
+
+def report_group_change(here: Here, answer: ChangedAnswer, text: str) -> None:
+    """Print `text`, how many nodes have stored the change, and the warnings in `answer`."""
+    here.out.result(answer, f"{text} {stored_on_text(answer.copies)}")
+    for warning in () if here.out.json else answer.warnings:
+        here.out.warn(warning)
 
 
 def _flowing(text: str) -> str:
@@ -182,11 +227,6 @@ def _flowing(text: str) -> str:
 
 def _first_sentence(text: str) -> str:
     return re.split(r"(?<=[.:])\s", _flowing(text), maxsplit=1)[0].removesuffix(":")
-
-
-def _epilog(examples: tuple[str, ...]) -> str:
-    lines = ["[bold]Examples[/bold]", *(f"$ {example}".replace("[", r"\[") for example in examples)]
-    return "\n\n".join(lines)
 
 
 def _entry(body: Body, names: Iterable[str]) -> Callable[..., None]:
@@ -264,7 +304,7 @@ def run(here: Here, body: Callable[[], Awaitable[None]]) -> int:
         return FAILED
     except Exception as error:
         _raise_if_debugging(error)
-        text = f"This is a fault in colla: {type(error).__name__}: {error}"
+        text = f"Internal error (this is a bug in colla): {type(error).__name__}: {error}"
         here.out.fail(CollaError("fault", text, _debug_hint()))
         return FAILED
     return OK
@@ -276,7 +316,7 @@ def _raise_if_debugging(error: Exception) -> None:
 
 
 def _debug_hint() -> str:
-    return f"{DEBUG_VARIABLE}=1 shows where it happened."
+    return f"Run the command again with {DEBUG_VARIABLE}=1 to see the traceback."
 
 
 ASK_S = 0.05
@@ -368,9 +408,9 @@ class Lookout:
             from colla.client.mistakes import examined
 
             failure = examined(failure, self._folder)
-        what = "started, and then failed" if self.served else "does not start"
+        what = "started and then failed" if self.served else "failed to start"
         older = [version for version in why.serving if version != failure.version]
-        goes_on = f"; version {max(older)} goes on" if older else ""
+        goes_on = f"; version {max(older)} is still running" if older else ""
         cause = failure.cause.rstrip(".")
         cause = cause[0].lower() + cause[1:] if cause.startswith(("It", "Th")) else cause
         first = f"{self._report.name}: version {failure.version} {what}: {cause}{goes_on}."

@@ -31,8 +31,8 @@ async def composed(
 
     Raises `CollaError` as `read_compose` and `staged_project`."""
     if known.said.command or known.said.environment not in (None, "container"):
-        text = "A Compose file says itself what is run, and how."
-        raise CollaError("bad_option", text, "Leave --command and --environment out.")
+        text = "--command and --environment cannot be used with a Compose file, which defines both."
+        raise CollaError("bad_option", text, "Remove these options.")
     known = await _with_group(client, project_name(path, known), known)
     project = read_compose(path, known)
     while here.out.can_ask and (answers := {one.name: _ask(here, one) for one in _to_ask(project, known)}):
@@ -43,7 +43,7 @@ async def composed(
     if waiting:
         await client.check_room(RoomRequest(project.plan.specification))
     with ExitStack() as staging:
-        with here.out.progress(f"{project.plan.specification.name}: getting its images") as progress:
+        with here.out.progress(f"{project.plan.specification.name}: fetching images") as progress:
             plan = staging.enter_context(staged_project(project, progress.update))
         for text in plan.warnings:
             here.out.warn(text)
@@ -70,7 +70,7 @@ def _to_ask(project: Project, known: Circumstances) -> list[Question]:
 
 
 def _ask(here: Here, question: Question) -> str:
-    words = f"{question.name} ({question.about or ('needed' if question.required else 'may stay empty')})"
+    words = f"{question.name} ({question.about or ('required' if question.required else 'optional')})"
     while True:
         answer = (
             getpass.getpass(f"{words}: ", sys.stderr) if question.private else here.out.ask_text(words, "")
@@ -85,12 +85,15 @@ def _describe(here: Here, project: Project) -> None:
         out.note(note)
     if empty := [one.name for one in project.questions if one.lacking]:
         more = f" and {len(empty) - ASKED_MAX} more" if len(empty) > ASKED_MAX else ""
-        out.note(f"Without a value: {', '.join(empty[:ASKED_MAX])}{more}. --env NAME=VALUE gives one.")
+        out.note(
+            f"Variables without a value: {', '.join(empty[:ASKED_MAX])}{more}. Set them with --env NAME=VALUE."
+        )
     if project.generated:
         out.note(
-            f"Generated, once: {list_text(project.generated)}. `colla secret show {specification.name}` shows them."
+            f"Generated secrets: {list_text(project.generated)}. Read them with `colla secret show {specification.name}`."
         )
     if project.kept:
-        out.note(f"It keeps {list_text(project.kept)}.")
-    internet = "may reach the Internet" if specification.outgoing else "no Internet (--internet)"
-    out.note(f"It gets {size_text(specification.limits.memory_bytes)} of memory (--memory), and {internet}.")
+        out.note(f"Volume: {list_text(project.kept)}.")
+    memory = size_text(specification.limits.memory_bytes)
+    internet = "yes" if specification.outgoing else "no (allow it with --internet)"
+    out.note(f"Memory limit: {memory} (change it with --memory). Internet access: {internet}.")

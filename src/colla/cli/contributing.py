@@ -7,29 +7,20 @@ own door.
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import os
 import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 import msgspec
 import typer
 
 from colla.cli.command import understood, until
-from colla.cli.output import (
-    GIB,
-    Output,
-    agents_text,
-    cores_text,
-    list_text,
-    parse_pairs,
-    parse_size,
-    size_text,
-)
+from colla.cli.output import GIB, Output, cores_text, list_text, parse_pairs, parse_size, size_text
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
@@ -38,8 +29,10 @@ from colla.model.service import KIND_PATTERN
 DISK_BYTES_REASONABLE = 10_000_000_000
 BUILT_IN = ("static", "process", "wasm", "container")
 ENVIRONMENTS_WAIT_S = 20.0
-PANEL = "What this computer gives"
-EVERYBODY, NONE = "everybody", "none"
+PANEL = "Contribution of this node"
+ANY, NONE = "any", "none"
+LAN_PREFIX, STORED_LAN_PREFIX = "lan:", "home:"
+"""How a gateway for the LAN only is written on the command line, and in a `Contribution`."""
 
 
 class Computer(msgspec.Struct, frozen=True):
@@ -54,156 +47,130 @@ class Computer(msgspec.Struct, frozen=True):
     webassembly: bool = False
 
 
+def _option(names: str, text: str, metavar: str | None = None, **limits: Any) -> Any:
+    return typer.Option(names, help=text, metavar=metavar, rich_help_panel=PANEL, **limits)
+
+
 @dataclass(frozen=True)
 class Gives:
     """The options; None means that the owner said nothing about it."""
 
     give: Annotated[
         str | None,
-        typer.Option(
-            "--give",
-            help="all (what is reasonable), nothing, or agents: executor,repository,…",
-            rich_help_panel=PANEL,
+        _option(
+            "--contribute",
+            "`all` (every agent, with default limits), `nothing`, or agents such as executor,repository.",
+            "WHAT",
         ),
     ] = None
-    agents: Annotated[
-        str | None,
-        typer.Option("--agents", help="Exactly these agents, comma-separated.", rich_help_panel=PANEL),
-    ] = None
-    cpus: Annotated[
-        float | None,
-        typer.Option("--cpus", min=0.0, help="Cores for copies, as 1.5.", rich_help_panel=PANEL),
-    ] = None
-    memory: Annotated[
-        str | None, typer.Option("--memory", help="Memory for copies, as 2GiB.", rich_help_panel=PANEL)
-    ] = None
-    disk: Annotated[
-        str | None,
-        typer.Option("--disk", help="Disk for files and copies, as 10GB.", rich_help_panel=PANEL),
-    ] = None
+    agents: Annotated[str | None, _option("--agents", "Run exactly these agents, separated by commas.")] = (
+        None
+    )
+    cpus: Annotated[float | None, _option("--cpus", "CPU cores for replicas, such as 1.5.", min=0.0)] = None
+    memory: Annotated[str | None, _option("--memory", "Memory for replicas, such as 2GiB.", "SIZE")] = None
+    disk: Annotated[str | None, _option("--disk", "Disk space for the group, such as 10GB.", "SIZE")] = None
     upload: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--upload",
-            help="Per second, for copying what services keep to other computers, as 500kB; or none.",
-            rich_help_panel=PANEL,
+            "The upload limit per second for volume replication, such as 500kB, or `none`.",
+            "SIZE",
         ),
     ] = None
     share: Annotated[
         int | None,
-        typer.Option(
+        _option(
             "--share",
+            "The share of CPU, memory and disk that one other member may use, together with the people they "
+            "recently invited.",
+            "PERCENT",
             min=1,
             max=100,
-            help="How many per cent of the cores, memory and disk one other member may take, with whom it invited lately.",
-            rich_help_panel=PANEL,
         ),
     ] = None
     environments: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--environments",
-            help="What may run: static,process,wasm,container or none.",
-            rich_help_panel=PANEL,
+            "Allowed environments, such as static,process,wasm,container, or `none`.",
+            "LIST",
         ),
     ] = None
     unsandboxed: Annotated[
         bool | None,
-        typer.Option(
+        _option(
             "--unsandboxed/--sandboxed",
-            help="Let programs of others run without a sandbox where there is none. Dangerous.",
-            rich_help_panel=PANEL,
+            "Run other members' programs without a sandbox if none is available. This is dangerous.",
         ),
     ] = None
     members: Annotated[
         list[str] | None,
-        typer.Option(
-            "--for", help="Run services of this member only (repeat it), or everybody.", rich_help_panel=PANEL
-        ),
+        _option("--allow-member", "Run only this member's services, or `any`. Repeatable."),
     ] = None
-    own_only: Annotated[
-        bool | None,
-        typer.Option("--own-only/--not-own-only", help="Run my own services only.", rich_help_panel=PANEL),
-    ] = None
+    own_only: Annotated[bool | None, _option("--own-only/--no-own-only", "Run only your own services.")] = (
+        None
+    )
     not_for: Annotated[
         list[str] | None,
-        typer.Option(
-            "--not-for", help="Never run services of this member (repeat it), or none.", rich_help_panel=PANEL
-        ),
+        _option("--deny-member", "Never run this member's services, or `none`. Repeatable."),
     ] = None
     only_label: Annotated[
         list[str] | None,
-        typer.Option(
-            "--only-label",
-            help="Run only services that ask for this label, as gpu=yes, or none.",
-            rich_help_panel=PANEL,
-        ),
+        _option("--allow-label", "Run only services that require this label, such as gpu=yes, or `none`."),
     ] = None
     not_label: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--not-label", help="Never run services that ask for this label, or none.", rich_help_panel=PANEL
-        ),
+        list[str] | None, _option("--deny-label", "Never run services that require this label, or `none`.")
     ] = None
     strangers: Annotated[
         str | None,
-        typer.Option(
-            "--strangers",
-            help="The weakest isolation for services of members whom --for does not name: landlock, bubblewrap, container, "
-            "webassembly, nothing-executed; or none.",
-            rich_help_panel=PANEL,
+        _option(
+            "--min-isolation",
+            "The weakest isolation for services of members who are not listed in --allow-member: "
+            f"{', '.join(ISOLATIONS)}, or `none`.",
         ),
     ] = None
     outgoing: Annotated[
         bool | None,
-        typer.Option(
-            "--outgoing/--no-outgoing",
-            help="Let services that ask for it reach the Internet from here (not this computer, nor its networks).",
-            rich_help_panel=PANEL,
+        _option(
+            "--egress/--no-egress",
+            "Let services that request it reach the Internet. This computer and its LAN stay unreachable.",
         ),
     ] = None
     exec: Annotated[
         bool | None,
-        typer.Option(
-            "--exec/--no-exec",
-            help="Let a service's owner, and administrators, run commands beside its copies here.",
-            rich_help_panel=PANEL,
-        ),
+        _option("--exec/--no-exec", "Let service owners and administrators use `colla exec` on this node."),
     ] = None
     replicas_max: Annotated[
-        int | None,
-        typer.Option(
-            "--copies-max", "--replicas-max", min=0, help="At most so many copies.", rich_help_panel=PANEL
-        ),
+        int | None, _option("--replicas-max", "The maximum number of replicas on this node.", "COUNT", min=0)
     ] = None
     label: Annotated[
         list[str] | None,
-        typer.Option("--label", help="Where it is, as site=home; `site=` removes it.", rich_help_panel=PANEL),
+        _option("--label", "Label this node, such as site=home. `site=` removes the label.", "KEY=VALUE"),
     ] = None
     gateway: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--gateway",
-            help="Serve public services to everybody at ADDRESS:PORT, and in the house who has a pass; home:PORT for the house alone; or none.",
-            rich_help_panel=PANEL,
+            "Serve public services to anyone, and other services to LAN devices with an access token. Use "
+            "lan:PORT to listen on the LAN only, or `none`.",
+            "ADDRESS:PORT",
         ),
     ] = None
     address: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--address",
-            help="Where others reach this computer if it cannot know, as with a forwarded port: NAME or NAME:PORT, "
-            "or none.",
-            rich_help_panel=PANEL,
+            "The public address of this node if it cannot be detected, as with a forwarded port, or `none`.",
+            "HOST[:PORT]",
         ),
     ] = None
     relay: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--relay",
-            help="Carry members' packets where they cannot meet: the URL of this computer, as http://203.0.113.7:3340, "
-            "or none.",
-            rich_help_panel=PANEL,
+            "Relay traffic between nodes that cannot connect directly. Specify this node's URL, such as "
+            "http://203.0.113.7:3340, or `none`.",
+            "URL",
         ),
     ] = None
 
@@ -274,8 +241,8 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
             ("relay", _relay(gives.relay)),
             ("address", _address(gives.address)),
             ("denied_members", _list_or_none(gives.not_for)),
-            ("only_labels", _pairs_or_none(gives.only_label, "--only-label")),
-            ("denied_labels", _pairs_or_none(gives.not_label, "--not-label")),
+            ("only_labels", _pairs_or_none(gives.only_label, "--allow-label")),
+            ("denied_labels", _pairs_or_none(gives.not_label, "--deny-label")),
             ("strangers", _isolation(gives.strangers)),
             ("outgoing", gives.outgoing),
             ("exec", gives.exec),
@@ -283,7 +250,7 @@ def decide(gives: Gives, base: Contribution, computer: Computer) -> Contribution
         if value is not None
     }
     if gives.members is not None:
-        changes["members"] = () if EVERYBODY in gives.members else tuple(gives.members)
+        changes["members"] = () if ANY in gives.members else tuple(gives.members)
     if gives.environments is not None:
         changes["awaits_sandbox"] = msgspec.UNSET
     if gives.label is not None:
@@ -310,7 +277,7 @@ def _refuse_more_than_there_is(gives: Gives, computer: Computer) -> None:
     ):
         # `not <=` also refuses what is no number.
         if given is not None and not given <= there_is:
-            raise typer.BadParameter(f"this computer has {shown}", param_hint=option)
+            raise typer.BadParameter(f"this computer has only {shown}", param_hint=option)
 
 
 def parse_agents(text: str) -> tuple[AgentKind, ...]:
@@ -319,7 +286,9 @@ def parse_agents(text: str) -> tuple[AgentKind, ...]:
     asked = [name.strip().lower() for name in text.split(",") if name.strip()]
     wrong = [name for name in asked if name not in known and name != "all"]
     if wrong or not asked:
-        raise typer.BadParameter(f"{text!r}: the agents are {', '.join(known)} (or all, or nothing)")
+        raise typer.BadParameter(
+            f"{text!r} is not valid; the agents are {', '.join(known)} (or all, or nothing)"
+        )
     if "all" in asked:
         return ALL_AGENTS
     return tuple(agent for agent in ALL_AGENTS if agent == AgentKind.USER or agent in asked)
@@ -363,7 +332,7 @@ def _names(text: str | None) -> tuple[str, ...] | None:
         return ()
     if not names or not all(KIND_PATTERN.fullmatch(name) for name in names):
         raise typer.BadParameter(
-            f"{text!r}: name kinds of environments, as {list_text(BUILT_IN)} (or none)",
+            f"{text!r} is not valid; list environments such as {list_text(BUILT_IN)}, or use none",
             param_hint="--environments",
         )
     return names
@@ -374,8 +343,10 @@ def _endpoint(text: str | None) -> str | None:
         return None if text is None else ""
     address, _, port = text.rpartition(":")
     if not address or not port.isdigit() or not 0 < int(port) < 65536:
-        raise typer.BadParameter(f"{text!r} is no ADDRESS:PORT, as 0.0.0.0:8080", param_hint="--gateway")
-    return text
+        raise typer.BadParameter(
+            f"{text!r} must have the form ADDRESS:PORT, such as 0.0.0.0:8080", param_hint="--gateway"
+        )
+    return STORED_LAN_PREFIX + port if text == LAN_PREFIX + port else text
 
 
 def _relay(text: str | None) -> str | None:
@@ -388,7 +359,7 @@ def _relay(text: str | None) -> str | None:
         right = False
     if not right:
         raise typer.BadParameter(
-            f"{text!r} is no URL with a port, as http://203.0.113.7:3340", param_hint="--relay"
+            f"{text!r} must be an http URL with a port, such as http://203.0.113.7:3340", param_hint="--relay"
         )
     return text
 
@@ -403,7 +374,8 @@ def _address(text: str | None) -> str | None:
     wrong_port = bool(port) and not (port.isdigit() and 0 < int(port) < 65536)
     if not name or wrong_port or any(not (one.isalnum() or one in ".-:_") for one in name):
         raise typer.BadParameter(
-            f"{text!r} is no NAME or NAME:PORT, as example.org or 203.0.113.7:4242", param_hint="--address"
+            f"{text!r} must have the form HOST or HOST:PORT, such as example.org or 203.0.113.7:4242",
+            param_hint="--address",
         )
     return text
 
@@ -427,35 +399,40 @@ def _isolation(text: str | None) -> str | None:
     if text is None or text == NONE:
         return None if text is None else ""
     if text not in ISOLATIONS:
-        raise typer.BadParameter(f"{text!r}: there are {', '.join(ISOLATIONS)}", param_hint="--strangers")
+        raise typer.BadParameter(
+            f"{text!r} is not valid; choose from {', '.join(ISOLATIONS)}", param_hint="--min-isolation"
+        )
     return text
 
 
-def describe(contribution: Contribution, plain: bool = False) -> list[tuple[str, str]]:
-    """What a computer gives, as names and values; `plain`: in the words of people."""
-    whose = "my own services" if contribution.own_only else list_text(contribution.members, "everybody")
+def describe(contribution: Contribution) -> list[tuple[str, str]]:
+    """Return the settings of a contribution as pairs of a label and a value."""
+    whose = "only you" if contribution.own_only else list_text(contribution.members, "any")
+    gateway = contribution.gateway
+    if gateway.startswith(STORED_LAN_PREFIX):
+        gateway = LAN_PREFIX + gateway.removeprefix(STORED_LAN_PREFIX)
     agents = [str(agent) for agent in contribution.agents]
     upload = contribution.upload_bytes_per_s
     return [
-        ("does", agents_text(agents)) if plain else ("agents", list_text(agents)),
+        ("agents", list_text(agents)),
         ("cpus", f"{contribution.cpus:g}"),
         ("memory", size_text(contribution.memory_bytes)),
         ("disk", size_text(contribution.disk_bytes)),
-        ("upload of data", f"{size_text(upload)} a second" if upload else "no limit"),
-        ("one member's share", f"{contribution.share_percent} %"),
+        ("upload limit", f"{size_text(upload)}/s" if upload else "none"),
+        ("share per member", f"{contribution.share_percent} %"),
         ("environments", list_text(contribution.environments)),
-        ("unsandboxed", "yes, dangerous" if contribution.unsandboxed else "no"),
-        ("runs services of", whose),
-        ("never those of", list_text(contribution.denied_members)),
-        ("only with labels", list_text([f"{key}={value}" for key, value in contribution.only_labels], "any")),
-        ("never with labels", list_text([f"{key}={value}" for key, value in contribution.denied_labels])),
-        ("isolates strangers by", contribution.strangers or "anything"),
-        ("copies at most" if plain else "replicas at most", str(contribution.replicas_max)),
+        ("unsandboxed", "yes (dangerous)" if contribution.unsandboxed else "no"),
+        ("allowed members", whose),
+        ("denied members", list_text(contribution.denied_members)),
+        ("allowed labels", list_text([f"{key}={value}" for key, value in contribution.only_labels], "any")),
+        ("denied labels", list_text([f"{key}={value}" for key, value in contribution.denied_labels])),
+        ("minimum isolation", contribution.strangers or "none"),
+        ("maximum replicas", str(contribution.replicas_max)),
         ("labels", list_text([f"{key}={value}" for key, value in contribution.labels])),
-        ("gateway", contribution.gateway or "for this computer only"),
+        ("gateway", gateway or "this computer only"),
         ("relay", contribution.relay or "no"),
-        ("address", contribution.address or "as it finds out itself"),
-        ("now", "paused" if contribution.paused else "draining" if contribution.draining else "open"),
+        ("address", contribution.address or "detected automatically"),
+        ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
     ]
 
 
@@ -463,9 +440,9 @@ async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> N
     """Say what the sandbox lacks, and which environments will run no programs of strangers; they know it once they have started."""
     if given.awaits_sandbox and (why := bubblewrap.problem()):
         out.note(
-            f"For web sites nothing more is needed. Programs do not run yet, since {why}; only for them, type:"
+            f"This node can serve websites, but cannot run programs yet, because {why}. To enable them, run:"
         )
-        out.note(f"  {bubblewrap.cure(why)}")
+        out.verbatim_note(f"  {bubblewrap.cure(why)}")
     if all(kind in ("static", "wasm") for kind in given.environments):
         return
     reports = await until(
@@ -476,8 +453,9 @@ async def tell_of_sandbox(out: Output, client: Client, given: Contribution) -> N
     for report in reports:
         if report.refuses_strangers:
             out.warn(
-                f"Nothing on this computer bounds all that a program in `{report.kind}` takes (`colla environment list`). So it runs "
-                "only yours, and those of members whom you name with --for; others get static and wasm only."
+                f"This node cannot enforce all resource limits in the {report.kind} environment (see "
+                "`colla environment ls`). It therefore runs only your programs there, and those of members "
+                "listed in --allow-member. Other members can use only static and wasm."
             )
 
 
@@ -485,14 +463,14 @@ def ask_contribution(out: Output, computer: Computer) -> Contribution:
     """Ask the person who founds or joins what to give; an empty answer takes what is proposed."""
     full = reasonable(computer)
     out.note(
-        "What should this computer give to the group? You can change it at any time with `colla contribute`."
+        "What should this node contribute to the group? You can change this later with `colla node contribute`."
     )
     out.note(
-        f"  some     at most {full.cpus:g} of its {cores_text(computer.cpus)}, {size_text(full.memory_bytes)} of memory and "
-        f"{size_text(full.disk_bytes)} of disk; what runs cannot see your files"
+        f"  some     Up to {full.cpus:g} of its {cores_text(computer.cpus)}, {size_text(full.memory_bytes)} of "
+        f"memory and {size_text(full.disk_bytes)} of disk. Services cannot see your files."
     )
-    out.note("  choose   say how much of each")
-    out.note("  nothing  only use what the group has")
+    out.note("  choose   Set each limit yourself.")
+    out.note("  nothing  Only use the group's services.")
     while True:
         match out.ask_text("some, choose or nothing", "some").lower():
             case "nothing":
@@ -502,7 +480,7 @@ def ask_contribution(out: Output, computer: Computer) -> Contribution:
             case "choose":
                 return _ask_each(out, full, computer)
             case other:
-                out.note(f"{other!r} is none of the three.")
+                out.note(f"{other!r} is not one of the choices.")
 
 
 def _ask_each(out: Output, full: Contribution, computer: Computer) -> Contribution:
@@ -511,7 +489,7 @@ def _ask_each(out: Output, full: Contribution, computer: Computer) -> Contributi
             cpus=_number(out.ask_text("cores", f"{full.cpus:g}")),
             memory=out.ask_text("memory", f"{full.memory_bytes / GIB:.1f}GiB"),
             disk=out.ask_text("disk", f"{full.disk_bytes / 1e9:.1f}GB"),
-            environments=out.ask_text("what may run", ",".join(full.environments)),
+            environments=out.ask_text("environments", ",".join(full.environments)),
         )
         try:
             return decide(answers, full, computer)

@@ -1,4 +1,4 @@
-"""Commands on execution environments: attach, show, let go, check."""
+"""`colla environment`: commands that add, list, remove and test execution environments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from colla.cli.command import COMPUTER_PANEL, Here, command, commands
+from colla.cli.command import Here
 from colla.cli.output import list_text
 from colla.client.types import EnvironmentReport
 from colla.model.errors import CollaError
@@ -19,56 +19,71 @@ from colla.model.errors import CollaError
 Program = Annotated[
     list[str],
     typer.Argument(
-        metavar="PROGRAM...", help="The program and its arguments; after -- where these begin with a dash."
+        metavar="PROGRAM...", help="The program and its arguments. Put -- before it if any start with a dash."
     ),
 ]
 NO_ENVIRONMENT = 2
 BAD_SAMPLE = 64
 
 
-async def attach(here: Here, program: Program) -> None:
-    """Attach an execution environment to this computer, at any time.
+async def add_environment(here: Here, program: Program) -> None:
+    """Add an execution environment to this node.
 
-    The program is tried, kept, and started with the node from now on; services of its kind may then run here.
+    The node tests the program and starts it on every later start. Services of this kind can then run here.
+
+    Examples:
+        colla environment add node environment.mjs
+        colla environment add -- ./mine --verbose
     """
     async with here.client() as client:
         report = await client.attach(whole_command(program))
     if here.out.json:
         here.out.answer(report)
         return
-    here.out.say(f"Attached {report.kind} {report.version}. Services of this kind may run here from now on.")
+    here.out.say(f"Added {report.kind} {report.version}. Services of this kind can now run on this node.")
     if report.needs_consent:
         here.out.warn(
-            f"It runs nobody's code until you agree, since {report.needs_consent}: colla contribute --unsandboxed"
+            f"It runs no services yet, because {report.needs_consent}. "
+            "To accept this risk, run `colla node contribute --unsandboxed`."
         )
     if not report.attached:
-        here.out.warn(f"It does not work at present: {report.problem or 'it still starts'}")
+        here.out.warn(f"The environment is not ready: {report.problem or 'it is still starting'}")
 
 
-async def show(here: Here) -> None:
-    """Show this computer's execution environments: what they isolate and enforce, and whether they work."""
+async def list_environments(here: Here) -> None:
+    """List the execution environments of this node with their status, isolation and enforced limits.
+
+    Examples:
+        colla environment ls
+    """
     async with here.client() as client:
         reports = await client.environments()
     if here.out.json:
         here.out.answer(reports)
         return
     here.out.table(
-        ("KIND", "VERSION", "RUNS", "ISOLATION", "LIMITS THAT HOLD", "REPLICAS", "PROGRAM"),
+        ("KIND", "VERSION", "READY", "ISOLATION", "ENFORCED LIMITS", "REPLICAS", "PROGRAM"),
         [_row(report) for report in reports],
     )
     for report in reports:
         for remaining in report.not_contained:
-            here.out.note(f"{report.kind}: it can happen that a program {remaining}.")
+            here.out.note(f"{report.kind}: the sandbox does not rule out that a program {remaining}.")
         if report.secrets_kept:
             here.out.note(f"{report.kind}: {report.secrets_kept}.")
 
 
-async def remove(here: Here, kind: Annotated[str, typer.Argument(metavar="KIND", help="Its kind.")]) -> None:
-    """Let go of an attached execution environment. Its replicas here stop, and run on elsewhere if they can."""
+async def remove_environment(
+    here: Here, kind: Annotated[str, typer.Argument(metavar="KIND", help="The kind of the environment.")]
+) -> None:
+    """Remove an added execution environment. Its replicas stop, and move to other nodes if possible.
+
+    Examples:
+        colla environment rm node-functions
+    """
     async with here.client() as client:
         await client.detach(kind)
     if not here.out.json:
-        here.out.say(f"{kind} is attached no longer.")
+        here.out.say(f"Removed the environment {kind}.")
 
 
 async def check(
@@ -78,16 +93,21 @@ async def check(
         Path | None,
         typer.Option(
             "--artifact",
-            help="The folder of a service that it can run: / answers 200, what is not there 404.",
+            metavar="DIRECTORY",
+            help="A sample service to run. It must respond with 200 for / and with 404 for unknown paths.",
         ),
     ] = None,
     config: Annotated[
-        str, typer.Option("--config", help="The rest of that service's specification, as JSON.")
+        str, typer.Option("--config", metavar="JSON", help="The rest of the sample service's specification.")
     ] = "",
 ) -> None:
-    """Check that a program is an execution environment: it is started, asked everything, killed and started again.
+    """Run the conformance tests of the environment protocol against a program.
 
-    Needs no group. Each line is a rule of the environment protocol and says whether it holds.
+    The tests start, query, kill and restart the program, and print one line per rule. No group is needed.
+
+    Examples:
+        colla environment check --artifact ./sample node environment.mjs
+        colla environment check --artifact ./app --config '{"command": ["./app"]}' ./mine
     """
     options = ["--json"] if here.out.json else []
     options += ["--artifact", str(artifact)] if artifact else []
@@ -101,27 +121,33 @@ async def check(
         await process.wait()
         raise
     if code == BAD_SAMPLE:
-        raise CollaError(
-            "bad_option", "The service to try it with is not right.", "Correct --artifact and --config."
-        )
+        raise CollaError("bad_option", "The sample service is not valid.", "Check --artifact and --config.")
     if code == NO_ENVIRONMENT:
-        raise CollaError("bad_program", f"{program[0]} is no environment.")
+        raise CollaError("bad_program", f"{program[0]} is not an execution environment.")
     if code:
-        raise CollaError("rules_broken", "Not all rules hold.")
+        raise CollaError("rules_broken", "Some conformance tests failed.")
 
 
 def whole_command(words: Sequence[str]) -> tuple[str, ...]:
     """The command with whole paths: the node starts programs in a working folder of its own."""
     program = shutil.which(words[0])
     if program is None:
-        raise CollaError("not_found", f"There is no program {words[0]}.", "Is it installed, and executable?")
+        raise CollaError(
+            "not_found",
+            f"The program {words[0]} was not found.",
+            "Check that it is installed and executable.",
+        )
     rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in words[1:])
     return (str(Path(program).absolute()), *rest)
 
 
 def _row(report: EnvironmentReport) -> tuple[str, ...]:
     runs = (
-        "yes" if report.attached else f"no: {report.problem or 'it starts'}" if report.given else "not given"
+        "yes"
+        if report.attached
+        else f"no: {report.problem or 'starting'}"
+        if report.given
+        else "not contributed"
     )
     return (
         report.kind,
@@ -132,23 +158,3 @@ def _row(report: EnvironmentReport) -> tuple[str, ...]:
         str(report.replicas),
         " ".join(report.command) or "built in",
     )
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands."""
-    group = commands("Execution environments: attach, show, let go, check.")
-    app.add_typer(group, name="environment", rich_help_panel=COMPUTER_PANEL)
-    example = "colla environment add node environment.mjs"
-    command(
-        group, COMPUTER_PANEL, examples=(example, "colla environment add -- ./mine --verbose"), name="add"
-    )(attach)
-    command(group, COMPUTER_PANEL, examples=("colla environment list",), name="list")(show)
-    command(group, COMPUTER_PANEL, examples=("colla environment remove node-functions",))(remove)
-    command(
-        group,
-        COMPUTER_PANEL,
-        examples=(
-            "colla environment check --artifact ./sample node environment.mjs",
-            """colla environment check --artifact ./app --config '{"command": ["./app"]}' ./mine""",
-        ),
-    )(check)

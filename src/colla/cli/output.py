@@ -15,10 +15,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
 
+from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.client.types import ApiError
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
@@ -34,25 +36,21 @@ T = TypeVar("T")
 
 STYLES = {
     "online": "green",
-    "here": "green",
     "ok": "green",
     "running": "green",
     "yes": "green",
     "active": "green",
     "suspected": "yellow",
-    "silent": "yellow",
     "warning": "yellow",
     "draining": "yellow",
     "paused": "yellow",
     "problem": "red",
     "refused": "red",
     "offline": "red",
-    "away": "red",
     "left": "dim",
     "inactive": "dim",
 }
 """Words that have a colour where they fill a cell of a table."""
-AGENT_WORDS = {"repository": "stores", "group": "lets in", "dispatcher": "repairs", "executor": "runs"}
 
 
 def _text(*pieces: tuple[str, str]) -> Text:
@@ -81,6 +79,28 @@ class _Stream:
 
         return Console(stderr=self._stderr, highlight=False, soft_wrap=True)
 
+    def wrapped(self, text: str, style: str = "", *, indent: int = 0) -> None:
+        """Write one line of prose. On a terminal it wraps at word boundaries; in a pipe it stays one line."""
+        for part in self.wrap(text, indent):
+            self.line((part, style))
+
+    def labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
+        """Write a styled label followed by prose whose further lines are aligned with its first."""
+        start, indent = clean(label[0]), len(label[0])
+        first, *more = self.wrap(start + text, indent)
+        self.line((first[:indent], label[1]), (first[indent:], style))
+        for part in more:
+            self.line((part, style))
+
+    def wrap(self, text: str, indent: int = 0) -> list[str]:
+        """Return the lines that `text` occupies on this stream."""
+        if not self.is_terminal:
+            return [text]
+        from rich.cells import cell_len
+
+        width = self.console.width
+        return wrap_words(clean(text), width, indent if 2 * indent < width else 2, cell_len)
+
     def line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
         """Write texts, cleaned; on a terminal each in its style."""
         if self.is_terminal:
@@ -106,7 +126,7 @@ class Output:
         return self._errors.console
 
     def plain(self, verbose: bool) -> bool:
-        """Whether tables speak the words of people. Pipes, which scripts read, and --verbose have those of the code."""
+        """Return whether to omit internal details. Pipes and --verbose include them."""
         return self.terminal and not verbose
 
     def answer(self, value: Any) -> None:
@@ -124,7 +144,17 @@ class Output:
     def say(self, text: str, style: str = "") -> None:
         """A line of the result, for people and pipes. Newlines in it are kept, everything else is cleaned."""
         for line in text.split("\n"):
-            self._results.line((line, style))
+            self._results.wrapped(line, style)
+
+    def verbatim(self, text: str) -> None:
+        """Print a result that must not be wrapped, such as a command to copy, a secret or a QR code."""
+        for line in text.split("\n"):
+            self._results.line((line, ""))
+
+    def verbatim_note(self, text: str) -> None:
+        """Print a line on stderr that must not be wrapped, such as a command to copy or a log line."""
+        if not self.json:
+            self._errors.line((text, ""))
 
     def write(self, text: str) -> None:
         """A piece of what a program elsewhere wrote, as it was, but for what a terminal would obey."""
@@ -140,11 +170,11 @@ class Output:
     def note(self, text: str, style: str = "") -> None:
         """Something on the way, on stderr; programs are not told."""
         if not self.json:
-            self._errors.line((text, style))
+            self._errors.wrapped(text, style)
 
     def warn(self, text: str) -> None:
         """Something that the person should know, on stderr; also when a program reads the result."""
-        self._errors.line(("warning: ", "yellow"), (text, ""))
+        self._errors.labeled(("warning: ", "yellow"), text)
 
     def fail(self, error: CollaError) -> None:
         """Why it did not work and what to do, on stderr."""
@@ -154,11 +184,9 @@ class Output:
             return
         # Further lines are indented, so that no text of others passes for a message of its own.
         first, *more = error.message.split("\n")
-        self._errors.line(("colla: ", "bold red"), (first, ""))
-        for line in more:
-            self._errors.line(("       " + line, ""))
-        if error.hint:
-            self._errors.line(("       " + error.hint, ""))
+        self._errors.labeled(("colla: ", "bold red"), first)
+        for line in [*more, error.hint] if error.hint else more:
+            self._errors.wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
 
     def rows(self, values: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[str]]) -> None:
         """What a command found: the values for a program, else a table with a row of each."""
@@ -168,22 +196,41 @@ class Output:
             self.table(columns, map(row, values))
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]], title: str = "") -> None:
-        """Rows for people; in a pipe plain lines."""
+        """Print a table: aligned on a terminal, and as tab-separated lines without headings in a pipe.
+
+        If the terminal is too narrow for the columns, each row is printed as a list of names and values.
+        """
         if not self.terminal:
             for row in rows:
                 self.row(row)
             return
-        from rich.table import Table
+        from rich.cells import cell_len
 
-        table = Table(
-            box=None, header_style="bold", padding=(0, 2, 0, 0), title=title or None, title_justify="left"
-        )
-        for column in columns:
-            table.add_column(column, overflow="fold")
-        for row in rows:
-            table.add_row(*(_text((cell, STYLES.get(cell, ""))) for cell in row))
-        # Folding inside columns needs the terminal's width, which soft wrapping would ignore.
-        self._results.console.print(table, soft_wrap=False)
+        if title:
+            self.say(title, "italic")
+        cleaned = [[clean(cell) for cell in row] for row in rows]
+        widths = fit_columns([columns, *cleaned], self._results.console.width, cell_len)
+        if widths is None:
+            for row in cleaned:
+                self.pairs(zip(columns, row, strict=False))
+                self.say("")
+            return
+        self._aligned_row(columns, widths, "bold")
+        for row in cleaned:
+            self._aligned_row(row, widths)
+
+    def _aligned_row(self, cells: Sequence[str], widths: list[int], style: str = "") -> None:
+        from rich.cells import cell_len
+
+        wrapped = [wrap_words(cell, width, 0, cell_len) for cell, width in zip(cells, widths, strict=False)]
+        for parts in zip_longest(*wrapped, fillvalue=""):
+            pieces, padding = [], 0
+            for part, cell, width in zip(parts, cells, widths, strict=False):
+                if part:
+                    pieces += [(" " * padding, ""), (part, style or STYLES.get(cell, ""))]
+                    padding = 0
+                padding += width + COLUMN_GAP - cell_len(part)
+            self._results.line(*pieces)
 
     def pairs(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Names and values, one per line."""
@@ -193,7 +240,7 @@ class Output:
             return
         width = max((len(name) for name, _ in shown), default=0)
         for name, value in shown:
-            self._results.line((name.ljust(width + 2), "bold"), (value, STYLES.get(value, "")))
+            self._results.labeled((name.ljust(width + COLUMN_GAP), "bold"), value, STYLES.get(value, ""))
 
     @contextmanager
     def progress(self, text: str) -> Iterator[Progress]:
@@ -243,7 +290,10 @@ class Output:
     def ask_text(self, question: str, default: str) -> str:
         """A question with a free answer; an empty one takes the default."""
         suffix = f" [{default}]" if default else ""
-        self._errors.line((f"{question}{suffix}: ", ""), end="")
+        *above, last = self._errors.wrap(f"{question}{suffix}:")
+        for line in above:
+            self._errors.line((line, ""))
+        self._errors.line((f"{last} ", ""), end="")
         sys.stderr.flush()
         reply = sys.stdin.readline()
         if not reply:
@@ -290,6 +340,7 @@ SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
 DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)
 DURATION_S = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 SHORT_ID = 10
+ERROR_INDENT = len("colla: ")
 
 
 def size_text(size_bytes: float) -> str:
@@ -319,11 +370,11 @@ def parse_size(text: str) -> int:
     """Bytes from `10GB`, `512MiB`, `2G` or `0`: GB is 1000³, GiB and G are 1024³. Raises `ValueError`."""
     match = SIZE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no size: write it like 10GB, 512MiB or 0")
+        raise ValueError(f"{text!r} is not a valid size; use a value such as 10GB, 512MiB or 0")
     base = 1000 if (match[3] or "").lower() == "b" else 1024
     size = float(match[1]) * base ** " kmgt".index((match[2] or " ").lower())
     if not math.isfinite(size):
-        raise ValueError("there is no such size")
+        raise ValueError("the size is too large")
     return int(size)
 
 
@@ -331,7 +382,7 @@ def parse_duration(text: str) -> float:
     """Seconds from `90s`, `30m`, `12h`, `7d`, `2w`. Raises `ValueError`."""
     match = DURATION.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no duration: write it like 30m, 12h or 7d")
+        raise ValueError(f"{text!r} is not a valid duration; use a value such as 30m, 12h or 7d")
     return float(match[1]) * DURATION_S[(match[2] or "s").lower()]
 
 
@@ -339,7 +390,7 @@ def parse_pair(text: str) -> tuple[str, str]:
     """`KEY=VALUE`. Raises `ValueError`."""
     key, separator, value = text.partition("=")
     if not separator or not key.strip():
-        raise ValueError(f"{text!r} is no pair: write it like KEY=VALUE")
+        raise ValueError(f"{text!r} must have the form KEY=VALUE")
     return key.strip(), value
 
 
@@ -372,19 +423,19 @@ def list_text(items: tuple[str, ...] | list[str], empty: str = "–") -> str:
     return ", ".join(items) or empty
 
 
-def copies_text(count: int) -> str:
-    """`1 copy`, `3 copies`."""
-    return count_text(count, "copy", "copies")
+def replicas_text(count: int) -> str:
+    """Return `1 replica` or `3 replicas`."""
+    return count_text(count, "replica")
+
+
+def stored_on_text(nodes: int) -> str:
+    """Return a sentence that says how many nodes have stored a change."""
+    return f"The change is stored on {count_text(nodes, 'node')}."
 
 
 def cores_text(cores: float) -> str:
     """`1 core`, `1.5 cores`."""
     return "1 core" if cores == 1 else f"{cores:g} cores"
-
-
-def agents_text(agents: Iterable[str]) -> str:
-    """What a computer does for the group by these agents."""
-    return list_text([AGENT_WORDS[agent] for agent in agents if agent in AGENT_WORDS], "nothing")
 
 
 def count_text(count: int, one: str, many: str = "") -> str:

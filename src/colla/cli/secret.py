@@ -1,4 +1,4 @@
-"""Commands on secrets of services: set, list, show, take away. Values come from a terminal, a pipe or a file, never as arguments."""
+"""`colla secret`: commands on a service's secrets. Values come from a prompt, a pipe or a file."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from typing import Annotated
 import typer
 
 from colla.cli.command import (
-    SERVICES_PANEL,
     WAIT_S,
     Here,
     Lookout,
+    ServiceArgument,
     TimeoutOption,
-    command,
-    commands,
+    WaitOption,
     wait_for_replicas,
 )
-from colla.cli.output import count_text, list_text, moment_text
+from colla.cli.output import list_text, moment_text, stored_on_text
 from colla.client.client import Client
 from colla.client.dotenv import parse_literal_dotenv
 from colla.client.types import ServiceReport, WrittenAnswer
@@ -27,55 +26,59 @@ from colla.model.service import check_secret_name
 
 FILE_BYTES_MAX = 1 << 20
 
-ServiceArgument = Annotated[str, typer.Argument(metavar="SERVICE", help="The service.")]
-WaitOption = Annotated[
-    bool, typer.Option("--wait/--no-wait", help="Wait until copies with it answer (the default) or not.")
-]
 
-
-async def set_(
+async def set_secrets(
     here: Here,
     service: ServiceArgument,
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="NAME", help="As its program finds it in its environment."),
+        typer.Argument(metavar="NAME", help="The environment variable in which the program receives it."),
     ] = None,
     file: Annotated[
-        Path | None, typer.Option("--file", help="Take the value of the one NAME from a file.")
+        Path | None, typer.Option("--file", help="Read the value of one secret from a file.")
     ] = None,
     env_file: Annotated[
-        Path | None,
-        typer.Option("--env-file", help="Take names and values from a file with lines NAME=VALUE."),
+        Path | None, typer.Option("--env-file", help="Read secrets from a file of NAME=VALUE lines.")
     ] = None,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Set secrets of a service: asked for on a terminal, else read from stdin, or from a file.
+    """Set secrets of a service. The values come from a prompt, from stdin or from a file.
 
-    Values are encrypted for your computers and for those that the group chooses to run the service; other members and
-    computers cannot read them. Copies are replaced one after the other by ones with the new values.
+    Values are encrypted for your nodes and for the nodes that are chosen to run the service. Other members and
+    nodes cannot read them. The replicas restart one by one with the new values.
+
+    Examples:
+        colla secret set shop DATABASE_URL
+        pass show shop/mail | colla secret set shop MAIL_PASSWORD
+        colla secret set shop TLS_KEY --file key.pem
+        colla secret set shop --env-file secrets.env
     """
     values = read_values(names or [], file, env_file)
     async with here.client() as client:
         before = await _existing(client, service)
         written = await client.set_secrets(service, values)
-        text = f"{list_text(sorted(values))} of {written.name} {'is' if len(values) == 1 else 'are'} set"
+        text = f"Set {list_text(sorted(values))} for {written.name}"
         await _report(here, client, before, written, text, timeout if wait else None)
 
 
-async def list_(here: Here, service: ServiceArgument) -> None:
-    """List the secrets of a service: their names, when and by whom they were set. Not their values."""
+async def list_secrets(here: Here, service: ServiceArgument) -> None:
+    """List the secrets of a service without their values.
+
+    Examples:
+        colla secret ls shop
+    """
     async with here.client() as client:
         reports = await client.secrets(service)
     if here.out.json:
         here.out.answer(reports)
         return
     here.out.table(
-        ("SECRET", "IS", "SET", "BY", "READABLE ON"),
+        ("SECRET", "STATUS", "UPDATED", "UPDATED BY", "READABLE ON"),
         [
             (
                 each.name,
-                ("needed" if each.needed else "set") if each.is_set else "missing",
+                ("required" if each.needed else "set") if each.is_set else "missing",
                 moment_text(each.set_at_s) if each.is_set else "–",
                 each.set_by or "–",
                 list_text(each.computers) or "–",
@@ -84,43 +87,55 @@ async def list_(here: Here, service: ServiceArgument) -> None:
         ],
     )
     if reports and here.out.terminal:
-        here.out.note("The computers that the group chose to run it can read them as well.")
+        here.out.note("The nodes that are chosen to run the service can also read them.")
 
 
-async def show(
+async def show_secrets(
     here: Here,
     service: ServiceArgument,
-    name: Annotated[str | None, typer.Argument(metavar="NAME", help="The secret; else all.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="NAME", help="The secret. Default: all secrets.")
+    ] = None,
 ) -> None:
-    """Show secrets of a service of yours, such as the passwords that were generated for it."""
+    """Show the secret values of a service that you own, such as generated passwords.
+
+    Examples:
+        colla secret show wiki
+    """
     async with here.client() as client:
         values = await client.secret_values(service)
         elsewhere = [
             one.name for one in await client.secrets(service) if one.is_set and one.name not in values
         ]
-    hint = f"`colla secret list {service}` shows which there are, and where they can be read."
+    hint = f"Run `colla secret ls {service}` to see which secrets exist and which nodes can read them."
     if name is not None and name not in values:
-        raise CollaError("not_found", f"This computer knows no value of {name}.", hint)
-    if name is not None:
-        here.out.result(values[name], values[name])
-        return
-    here.out.result(values, "\n".join(f"{each}={value}" for each, value in values.items()))
-    if elsewhere:
-        here.out.warn(f"This computer cannot read {list_text(elsewhere)}. {hint}")
+        raise CollaError("not_found", f"This node has no value for {name}.", hint)
+    if here.out.json:
+        here.out.answer(values if name is None else values[name])
+    else:
+        here.out.verbatim(
+            values[name] if name else "\n".join(f"{key}={value}" for key, value in values.items())
+        )
+    if elsewhere and name is None:
+        here.out.warn(f"This node cannot read {list_text(elsewhere)}. {hint}")
 
 
-async def rm(
+async def remove_secret(
     here: Here,
     service: ServiceArgument,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The secret.")],
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Take a secret away: copies are replaced one after the other by ones without it."""
+    """Remove a secret. The replicas restart one by one without it.
+
+    Examples:
+        colla secret rm shop MAIL_PASSWORD
+    """
     async with here.client() as client:
         before = await _existing(client, service)
         written = await client.remove_secret(service, name)
-        text = f"{written.name} has no secret {name} any more"
+        text = f"Removed {name} from {written.name}"
         await _report(here, client, before, written, text, timeout if wait else None)
 
 
@@ -130,25 +145,25 @@ def read_values(names: list[str], file: Path | None, env_file: Path | None) -> d
         check_secret_name(name)
     if env_file is not None:
         if names or file is not None:
-            raise _usage("With --env-file, names and values are those of the file.")
+            raise _usage("--env-file cannot be combined with NAME or --file.")
         return _parse_env(_read(env_file), env_file)
     if not names:
-        raise _usage("Name the secret.")
+        raise _usage("The name of the secret is missing.")
     if file is not None:
         if len(names) > 1:
-            raise _usage("A file has the value of one secret.")
+            raise _usage("--file sets exactly one secret, but several names were given.")
         return {names[0]: _trimmed(_read(file))}
     if sys.stdin.isatty():
         import getpass
 
         return {name: getpass.getpass(f"{name}: ", stream=sys.stderr) for name in names}
     if len(names) > 1:
-        raise _usage("From a pipe comes the value of one secret.")
+        raise _usage("stdin can provide only one secret, but several names were given.")
     return {names[0]: _trimmed(_decoded(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
 
 
 def _usage(message: str) -> CollaError:
-    return CollaError("bad_usage", message, "As in: colla secret set shop DATABASE_URL")
+    return CollaError("bad_usage", message, "For example: colla secret set shop DATABASE_URL")
 
 
 def _read(path: Path) -> str:
@@ -163,7 +178,9 @@ def _decoded(data: bytes, where: str) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise CollaError("unreadable", f"{where} is no text.", "Encode it, as with base64.") from None
+        raise CollaError(
+            "unreadable", f"{where} is not UTF-8 text.", "Encode it first, for example with base64."
+        ) from None
 
 
 def _trimmed(text: str) -> str:
@@ -185,8 +202,8 @@ async def _existing(client: Client, name: str) -> ServiceReport:
         if error.code != "not_found":
             raise
         hint = (
-            'Deploy it first: with `secrets = ["NAME"]` in its colla.toml it starts only when they are set,'
-            " or give --inactive, then activate it. `colla deploy --secrets FILE` does both."
+            "Deploy the service first. `colla deploy --secrets FILE` sets secrets before the first start. You can "
+            'also list them in colla.toml (`secrets = ["NAME"]`), or deploy with --inactive.'
         )
         raise CollaError(error.code, error.message, hint) from None
 
@@ -199,42 +216,28 @@ async def _report(
     waits = report.active and not report.secrets_missing and wait_s is not None
     if waits and wait_s is not None:
         old = {each.replica for each in before.locations} if report.version != before.version else set()
-        with here.out.progress(f"{text}; waiting for copies that have it") as progress:
+        with here.out.progress(f"{text}; restarting the replicas") as progress:
             report = await wait_for_replicas(
                 client,
                 written.name,
                 report.replicas_wanted,
                 wait_s,
                 lambda running: progress.update(
-                    f"{text}; {running} of {report.replicas_wanted} copies have it"
+                    f"{text}; {running} of {report.replicas_wanted} replicas restarted"
                 ),
                 old,
                 Lookout(client, report),
             )
         if old.intersection(each.replica for each in report.locations) or not report.locations:
             here.out.warn(
-                f"Not all copies are replaced yet: `colla why {written.name}`. The group goes on trying."
+                f"Not all replicas have restarted yet. The group keeps trying. Run `colla why {written.name}` for details."
             )
     if here.out.json:
         here.out.answer(report)
         return
-    here.out.say(f"{text}, known to {count_text(written.copies, 'computer')}.")
+    here.out.say(f"{text}. {stored_on_text(written.copies)}")
     if report.secrets_missing:
         missing = " ".join(report.secrets_missing)
-        here.out.warn(f"It does not start without: colla secret set {written.name} {missing}")
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands."""
-    secret_app = commands("What a service must know and nobody else: set, list, show, take away.")
-    app.add_typer(secret_app, name="secret", rich_help_panel=SERVICES_PANEL)
-    examples = (
-        "colla secret set shop DATABASE_URL",
-        "pass show shop/mail | colla secret set shop MAIL_PASSWORD",
-        "colla secret set shop TLS_KEY --file key.pem",
-        "colla secret set shop --env-file secrets.env",
-    )
-    command(secret_app, SERVICES_PANEL, name="set", examples=examples)(set_)
-    command(secret_app, SERVICES_PANEL, name="list", examples=("colla secret list shop",))(list_)
-    command(secret_app, SERVICES_PANEL, name="show", examples=("colla secret show wiki",))(show)
-    command(secret_app, SERVICES_PANEL, name="rm", examples=("colla secret rm shop MAIL_PASSWORD",))(rm)
+        here.out.warn(
+            f"The service starts once its secrets are set: `colla secret set {written.name} {missing}`"
+        )

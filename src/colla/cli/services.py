@@ -1,458 +1,89 @@
-"""Commands on services: deploy, look, change, understand."""
+"""`colla service` and `colla trash`: commands that inspect, change and remove deployed services."""
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
-from collections.abc import Mapping
-from pathlib import Path
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
 
 from colla.cli.command import (
-    LOOK_S,
-    SERVICES_PANEL,
     WAIT_S,
     Here,
-    Lookout,
+    NewNameArgument,
     ServiceArgument,
     TimeoutOption,
     VerboseOption,
     WaitOption,
     YesOption,
-    command,
-    understood,
-    wait_for_replicas,
+    report_group_change,
+)
+from colla.cli.completion import complete_members, complete_services, complete_trashed_services
+from colla.cli.deploy import (
+    ALLOW_HELP,
+    node_names_text,
+    wait_until_ready,
+    warn_of_lost_files,
+    warn_of_no_dispatcher,
 )
 from colla.cli.output import (
-    Progress,
-    copies_text,
     count_text,
     duration_text,
     list_text,
     moment_text,
-    parse_pairs,
-    parse_size,
+    replicas_text,
     short_id,
     size_text,
+    stored_on_text,
 )
-from colla.cli.secret import read_values
+from colla.cli.use import check_active
 from colla.client.client import Client
 from colla.client.types import (
     BIN_DAYS,
-    DeployRequest,
-    PutAnswer,
-    RoomRequest,
+    ComputerReport,
     ServiceReport,
     WhyLineReport,
     WhyReport,
     WrittenAnswer,
 )
-from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
-if TYPE_CHECKING:
-    from colla.client.compose.reading import Circumstances
-    from colla.client.deploying import DeployPlan, Said
 
-WATCH_S = 1.0
-"""Many a program opens its port first, and fails a moment later."""
-VISIT_S = 3.0
-REASON_WORDS = {
-    "1 replicas": "1 copy",
-    "replicas": "copies",
-    "replica": "copy",
-    "its node": "its computer",
-    "its ballot": "who asked",
-    "the object": "the files",
-}
-NO_SECRETS: Mapping[str, str] = MappingProxyType({})
-ReplicasOption = Annotated[
-    int | None,
-    typer.Option(
-        "--copies",
-        "--replicas",
-        "-r",
-        min=1,
-        max=REPLICAS_MAX,
-        help="How many: 3 of a web site, 1 of a program, or as now.",
-    ),
-]
-SecretsOption = Annotated[
-    Path | None,
-    typer.Option("--secrets", help="A file with lines NAME=VALUE: secrets, set before it starts."),
-]
-WHO_HELP = "A member, or node:NAME; or mine; or any."
-RunsOnOption = Annotated[
-    list[str] | None, typer.Option("--runs-on", help=f"Who may run it; repeat it. {WHO_HELP}")
-]
-EnvironmentOption = Annotated[
-    str | None,
-    typer.Option(
-        "--environment", help="static, process, wasm, container or one that was added; else recognised."
-    ),
-]
-KeepOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--keep",
-        metavar="FOLDER",
-        help="Keep what the program writes there: /data, or one of its own; repeat it.",
-    ),
-]
-WritesOption = Annotated[
-    str, typer.Option("--writes", help="consistent (the default from three computers on) or available.")
-]
-MemoryOption = Annotated[str, typer.Option("--memory", help="How much it may use, as 512M or 2G.")]
-InternetOption = Annotated[
-    bool | None,
-    typer.Option(
-        "--internet/--no-internet", help="It reaches the Internet, and runs only where owners allow that."
-    ),
-]
-PublicOption = Annotated[
-    bool | None, typer.Option("--public/--private", help="Contributed gateways may show it to everybody.")
-]
-DomainOption = Annotated[
-    list[str] | None, typer.Option("--domain", help="A domain it answers to; repeat it.")
-]
-WatchOption = Annotated[
-    float,
-    typer.Option(
-        "--watch", min=0.0, help="So many seconds a program has to go on before it counts as started."
-    ),
-]
-DeployedArgument = Annotated[
-    Path,
-    typer.Argument(help="The folder of the service, a .wasm module, an image archive, or a Compose file."),
-]
+class Located(msgspec.Struct, frozen=True):
+    """What `locate --json` answers."""
+
+    """The JSON output of `colla ps` for one service."""
+
+    service: str
+    url: str
+    replicas: tuple[LocatedReplica, ...]
 
 
-async def deploy(
-    here: Here,
-    path: DeployedArgument,
-    name: Annotated[str | None, typer.Option("--name", help="Its name; else the folder's.")] = None,
-    replicas: ReplicasOption = None,
-    environment: EnvironmentOption = None,
-    run: Annotated[str | None, typer.Option("--command", help="What starts the program.")] = None,
-    env: Annotated[
-        list[str] | None, typer.Option("--env", help="KEY=VALUE for the program; repeat it.")
-    ] = None,
-    secrets: SecretsOption = None,
-    who: RunsOnOption = None,
-    keep: KeepOption = None,
-    writes: WritesOption = "",
-    memory: MemoryOption = "",
-    internet: InternetOption = None,
-    inactive: Annotated[
-        bool, typer.Option("--inactive", help="Create or change it, but do not activate it.")
-    ] = False,
-    public: PublicOption = None,
-    domain: DomainOption = None,
-    health: Annotated[
-        str | None, typer.Option("--health", help="A path that answers when the program is well.")
-    ] = None,
-    wait: WaitOption = True,
-    timeout: TimeoutOption = WAIT_S,
-    watch: WatchOption = WATCH_S,
-) -> None:
-    """Deploy a folder: create the service, or change the one of this name that is yours, and activate it.
+class LocatedReplica(msgspec.Struct, frozen=True):
+    """One live replica, the computer that runs it, and how that is reached from here."""
 
-    A folder with an index.html is a web site; one with a Procfile, or an application in Python, Node.js or PHP, is a program;
-    what has to be built (Vite, MkDocs, Hugo, a Dockerfile) is built here; a .wasm file is a WebAssembly module (WASI,
-    answering by CGI); an archive of `podman save` or `docker save` is a container; a Compose file, or a folder with one,
-    is one service of several containers. A colla.toml in the folder says the rest: name, environment,
-    command, replicas, env, secrets, runs_on, uses, public, domains, limits, health, keeps.
+    replica: str
+    node: str
+    node_name: str
+    path: str
+    rtt_ms: float
+
+
+async def list_services(here: Here) -> None:
+    """List the services of the group.
+
+    Examples:
+        colla ls
+        colla ls --json | jq '.[].url'
     """
-    from colla.client.deploying import Said
-
-    values = read_values([], None, secrets) if secrets is not None else {}
-    said = Said(
-        name=name,
-        environment=environment,
-        command=run,
-        replicas=replicas,
-        activate=not inactive,
-        public=public,
-        domains=tuple(domain or ()),
-        env=understood(parse_pairs, env or [], "--env"),
-        health_path=health,
-        runs_on=tuple(who or ()),
-        keep=tuple(keep or ()),
-        writes=writes,
-        memory_bytes=understood(parse_size, memory, "--memory") if memory else 0,
-        internet=internet,
-    )
-    await _deploy_path(here, path, said, values, timeout if wait and not inactive else None, watch)
-
-
-async def _deploy_path(
-    here: Here, path: Path, said: Said, values: dict[str, str], wait_s: float | None, watch_s: float
-) -> None:
-    from colla.client.compose import find_compose
-    from colla.client.deploying import plan_deploy
-
-    otherwise = said.command or said.environment not in (None, "container")
-    if (file := find_compose(path)) and (file == path or not otherwise):
-        from colla.client.compose.reading import Circumstances
-
-        known = Circumstances(msgspec.structs.replace(said, env=said.env | values), secret=tuple(values))
-        await deploy_compose(here, file, known, wait_s, watch_s)
-        return
-    plan = plan_deploy(path, said)
-    for text in plan.warnings:
-        here.out.warn(text)
-    async with here.client() as client:
-        await _deploy(here, client, plan, wait_s, values, watch_s)
-
-
-async def _deploy(
-    here: Here,
-    client: Client,
-    plan: DeployPlan,
-    wait_s: float | None,
-    secrets: Mapping[str, str] = NO_SECRETS,
-    watch_s: float = WATCH_S,
-) -> None:
-    from colla.client.deploying import prepared
-
-    began = time.monotonic()
-    out = here.out
-    with out.progress(f"{plan.specification.name}: {plan.recognised}; storing its files") as progress:
-        before = await _existing(client, plan.specification.name)
-        if plan.proposal and not (before and before.specification.keeps):
-            out.warn(plan.proposal)
-        if before is not None:
-            await _warn_of_unkept(here, client, before)
-        if wait_s is not None:
-            await client.check_room(RoomRequest(plan.specification))
-        # Building and unpacking take a while, and nobody else waits for this loop.
-
-        def tell(text: str) -> None:
-            progress.update(f"{plan.specification.name}: {text}")
-
-        with prepared(plan, tell) as ready:
-            if ready.note:
-                out.note(ready.note)
-            plan = plan.keeping(ready.volumes)
-            if wait_s is not None:
-                await client.check_room(RoomRequest(plan.specification, ready.size_bytes()))
-            stored = await client.put(ready.folder)
-        progress.update(f"{plan.specification.name}: telling the group")
-        held = before.replicas_wanted if before is not None else None
-        request = plan.request_for(stored.object, stored.size_bytes, held)
-        written = await _tell_group(client, request, secrets)
-        report = await client.service(written.name)
-        if written.warning:
-            out.warn(written.warning)
-        _warn_of_no_dispatcher(here, report)
-        if report.secrets_missing or report.dispatcher_missing:
-            wait_s = None
-        if wait_s is not None:
-            changed = before is not None and report.version != before.version
-            old = {each.replica for each in before.locations} if before is not None and changed else set()
-            # Unless a time is said, as long as its first start may take.
-            wait_s += report.specification.start_s(report.object_bytes) if wait_s == WAIT_S else 0.0
-            try:
-                report = await _wait(here, client, report, progress, wait_s, old, watch_s, plan.path)
-            except CollaError as error:
-                if before is None or not old or error.code not in ("does_not_start", "no_capacity"):
-                    raise
-                raise await _gone_back(client, before, error) from None
-    if out.json:
-        out.answer(report)
-        return
-    for reason in stored.reasons if stored.copies < stored.wanted else ():
-        out.warn(f"{stored.copies} of {stored.wanted} copies of its files are stored: {reason}")
-    _say_deployed(here, written, stored, report, None if wait_s is None else time.monotonic() - began)
-
-
-async def deploy_compose(
-    here: Here, path: Path, known: Circumstances, wait_s: float | None, watch_s: float = WATCH_S
-) -> None:
-    """Deploy a Compose file as one household."""
-    from colla.cli.compose import composed
-
-    async with (
-        here.client() as client,
-        composed(here, client, path, known, waiting=wait_s is not None) as (plan, secrets),
-    ):
-        await _deploy(here, client, plan, wait_s, secrets, watch_s)
-
-
-async def _tell_group(client: Client, request: DeployRequest, secrets: Mapping[str, str]) -> WrittenAnswer:
-    """Create or change the service; one that is new starts once its secrets are set."""
-    if not secrets:
-        return await client.deploy(request)
-    written = await client.deploy(msgspec.structs.replace(request, activate=False))
-    await client.set_secrets(written.name, secrets)
-    if request.activate:
-        await client.activate(written.name)
-    return written
-
-
-async def _existing(client: Client, name: str) -> ServiceReport | None:
-    try:
-        return await client.service(name)
-    except CollaError as error:
-        if error.code != "not_found":
-            raise
-        return None
-
-
-def _say_deployed(
-    here: Here, written: WrittenAnswer, stored: PutAnswer, report: ServiceReport, took_s: float | None
-) -> None:
-    what = "created" if written.created else "changed"
-    here.out.note(
-        f"{written.name} is {what}: {size_text(stored.size_bytes)}, {copies_text(stored.copies)} of "
-        f"its files, known to {count_text(written.copies, 'computer')}."
-    )
-    if took_s is not None:
-        running = copies_text(len(report.locations))
-        verb = "answers" if len(report.locations) == 1 else "answer"
-        here.out.note(f"{running} {verb} after {took_s:.1f} s, on {_places(report)}.")
-    if report.secrets_missing:
-        missing = " ".join(report.secrets_missing)
-        here.out.warn(f"It starts when its secrets are set: colla secret set {report.name} {missing}")
-    if report.active:
-        here.out.say(report.url)
-
-
-def _warn_of_no_dispatcher(here: Here, report: ServiceReport) -> None:
-    if report.dispatcher_missing:
-        here.out.warn(
-            f"No computer that is here and may run {report.name} looks after services: nothing starts or repairs it. "
-            f"Let one do so (`colla contribute --give all`), or name others (`colla runs-on {report.name} MEMBER`)."
-        )
-
-
-def _runs_on_text(report: ServiceReport) -> str:
-    return "any member" if report.runs_on == ("any",) else list_text(report.runs_on)
-
-
-def _places(report: ServiceReport) -> str:
-    return list_text(sorted(each.node_name for each in report.locations))
-
-
-async def _wait(
-    here: Here,
-    client: Client,
-    report: ServiceReport,
-    progress: Progress,
-    wait_s: float,
-    old: set[str],
-    watch_s: float = 0.0,
-    folder: Path | None = None,
-) -> ServiceReport:
-    """Wait for the replicas; say what is missing when fewer than wanted can run."""
-
-    wanted = report.replicas_wanted
-    if len(await client.computers()) == 1:
-        wanted = 1  # Nothing is amiss in a group of one computer: the others start when more have joined.
-
-    def show(running: int) -> None:
-        progress.update(f"{report.name}: {running} of {copies_text(wanted)} answering")
-
-    show(0)
-    lookout = Lookout(client, report, folder)
-    found = await wait_for_replicas(client, report.name, wanted, wait_s, show, old, lookout)
-    running = sum(each.replica not in old for each in found.locations)
-    if running == 0:
-        raise CollaError(
-            "timeout",
-            f"No {'new ' * bool(old)}copy of {report.name} answers after {wait_s:.0f} s.",
-            f"`colla why {report.name}` and `colla logs {report.name}` say why. The group goes on trying.",
-        )
-    if watch_s and report.specification.environment != "static":
-        progress.update(f"{report.name}: it answers; seeing whether it goes on")
-        await _watch(here, client, found, lookout, watch_s)
-    if wanted < report.replicas_wanted:
-        here.out.note("One copy for now; more start by themselves when other computers have joined.")
-    elif running < wanted:
-        here.out.warn(
-            f"{running} of {found.replicas_wanted} copies of {report.name} answer. "
-            f"`colla why {report.name}` says what is missing; the group goes on trying."
-        )
-    return found
-
-
-async def _watch(here: Here, client: Client, report: ServiceReport, lookout: Lookout, watch_s: float) -> None:
-    """Be its first visitor, and stay for a while. Raises as `Lookout.look`."""
-    from colla.client.causes import cause_of
-
-    until_s, lookout.served, specification = time.monotonic() + watch_s, True, report.specification
-    has_pages = not specification.raw and (specification.ports or not specification.programs)
-    fails = has_pages and await _first_page_fails(report.url)
-    while True:
-        await asyncio.sleep(LOOK_S)
-        await lookout.look()
-        if time.monotonic() >= until_s:
-            break
-    if fails:
-        written = [line.text async for line in client.logs(report.name) if line.number]
-        cause = cause_of("", written, specification)
-        here.out.warn(f"{report.name} runs, but its first page fails. {cause.text} {cause.hint}")
-        for line in cause.lines:
-            here.out.note(f"  | {line}")
-    await _warn_of_unkept(here, client, report)
-
-
-async def _first_page_fails(url: str) -> bool:
-    """Whether the program answers with an error of its own, or breaks off. Who is slow has not failed."""
-    host = url.split("/")[2]
-    try:
-        async with asyncio.timeout(VISIT_S):
-            connect = asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
-            return await probe(connect, "/", ("Host", host)) in (500, 502)
-    except OSError:
-        return False
-
-
-async def _warn_of_unkept(here: Here, client: Client, report: ServiceReport) -> None:
-    if report.specification.environment == "process" and report.locations:
-        from colla.client.causes import unkept_text
-
-        if files := next((one.unkept for one in await client.stats(report.name) if one.unkept), ()):
-            here.out.warn(unkept_text(report.name, files))
-
-
-async def _gone_back(client: Client, before: ServiceReport, error: CollaError) -> CollaError:
-    """Where the version before had to stop for one that failed, bring it back; the error, with what goes on."""
-    first, *more = error.message.split("\n")
-    if first.endswith(" goes on."):
-        more.append(
-            f"A copy that is lost now is not replaced; `colla rollback {before.name}` goes back for good."
-        )
-        return CollaError(error.code, "\n".join([first, *more]), error.hint)
-    request = DeployRequest(
-        before.specification, before.object, before.object_bytes, before.replicas_wanted, after_failure=True
-    )
-    if before.specification.keeps:
-        more.append(f"If it has spoiled the data before it failed: colla rollback {before.name} --data")
-    try:
-        await client.deploy(request)
-    except CollaError as refusal:
-        fate = f"could not be brought back: {refusal}"
-    else:
-        fate = f"goes on (it is started again, as version {(await client.service(before.name)).version})."
-    return CollaError(
-        error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {fate}", *more]), error.hint
-    )
-
-
-async def services(here: Here) -> None:
-    """List the services of the group."""
     async with here.client() as client:
         found = await client.services()
     here.out.rows(
         found,
-        ("SERVICE", "OWNER", "IS", "COPIES", "KIND", "VERSION", "SIZE", "URL"),
+        ("SERVICE", "OWNER", "STATUS", "REPLICAS", "ENVIRONMENT", "VERSION", "SIZE", "URL"),
         lambda each: (
             each.name,
             each.owner,
@@ -470,8 +101,69 @@ def _replicas_text(report: ServiceReport) -> str:
     return f"{len(report.locations)}/{report.replicas_wanted}" if report.active else "–"
 
 
-async def show(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
-    """Show one service: what it is, and where its copies run."""
+async def list_replicas(
+    here: Here,
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="SERVICE", help="The service. Default: all services.", autocompletion=complete_services
+        ),
+    ] = None,
+) -> None:
+    """List running replicas, their nodes, and how this node reaches them.
+
+    Examples:
+        colla ps
+        colla ps blog
+    """
+    async with here.client() as client:
+        reports = await client.services() if name is None else (await client.service(name),)
+        nodes = {each.node: each for each in await client.computers()}
+    services = [_located(report, nodes) for report in reports]
+    if here.out.json:
+        here.out.answer(services if name is None else services[0])
+        return
+    if name is not None:
+        check_active(reports[0])
+        if not services[0].replicas:
+            raise CollaError(
+                "service_down", f"No replica of {name} is ready.", f"Run `colla why {name}` for details."
+            )
+    here.out.table(
+        ("NODE", "SERVICE", "REPLICA", "CONNECTION"),
+        [
+            (each.node_name, service.service, short_id(each.replica), _way(each))
+            for service in services
+            for each in service.replicas
+        ],
+    )
+
+
+def _located(report: ServiceReport, computers: dict[str, ComputerReport]) -> Located:
+    replicas = []
+    for each in report.locations:
+        computer = computers.get(each.node)
+        me = computer is not None and computer.me
+        path = "local" if me else computer.path if computer is not None else ""
+        rtt_ms = computer.rtt_ms if computer is not None else 0.0
+        replicas.append(LocatedReplica(each.replica, each.node, each.node_name, path, rtt_ms))
+    return Located(report.name, report.url, tuple(replicas))
+
+
+def _way(replica: LocatedReplica) -> str:
+    return (
+        f"{replica.path or 'not connected'} {replica.rtt_ms:.0f} ms"
+        if replica.rtt_ms
+        else replica.path or "–"
+    )
+
+
+async def inspect_service(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
+    """Show the configuration and the replicas of a service.
+
+    Examples:
+        colla inspect blog
+    """
     async with here.client() as client:
         report = await client.service(name)
     if here.out.json:
@@ -483,70 +175,124 @@ async def show(here: Here, name: ServiceArgument, verbose: VerboseOption = False
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("is", "active" if report.active else "in the bin" if report.erased_at_s else "inactive"),
-            ("kind", report.specification.environment),
+            ("status", "active" if report.active else "in the trash" if report.erased_at_s else "inactive"),
+            ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{short_id(report.object)} ({size})"),
             ("public", "yes" if report.specification.public else "no"),
             ("domains", list_text(report.specification.domains)),
-            *((("lacks secrets", list_text(report.secrets_missing)),) if report.secrets_missing else ()),
-            ("may run it", _runs_on_text(report)),
+            *((("missing secrets", list_text(report.secrets_missing)),) if report.secrets_missing else ()),
+            ("allowed", _runs_on_text(report)),
             *(() if plain else (("master", report.master or "–"),)),
-            ("copies" if plain else "replicas", _replicas_text(report)),
+            ("replicas", _replicas_text(report)),
             *(
-                (f"on {each.node_name}", "answers" if plain else short_id(each.replica))
+                (f"on {each.node_name}", "ready" if plain else short_id(each.replica))
                 for each in report.locations
             ),
             ("url", report.url),
         )
     )
     for kind in report.conflicts:
-        here.out.warn(f"Two changes of its {kind} met; the later one holds.")
+        here.out.warn(f"Two concurrent changes to the service's {kind} conflicted. The later change applies.")
+
+
+def _runs_on_text(report: ServiceReport) -> str:
+    return "any member" if report.runs_on == ("any",) else list_text(report.runs_on)
 
 
 async def activate(
     here: Here, name: ServiceArgument, wait: WaitOption = True, timeout: TimeoutOption = WAIT_S
 ) -> None:
-    """Activate a service: the group keeps its copies running from now on."""
+    """Activate a service, so that the group keeps its replicas running.
+
+    Examples:
+        colla activate blog
+        colla start blog
+    """
     async with here.client() as client:
         written = await client.activate(name)
-        await _report_change(here, client, written, f"{written.name} is active", timeout if wait else None)
+        await _report_change(here, client, written, f"Activated {written.name}", timeout if wait else None)
 
 
 async def deactivate(here: Here, name: ServiceArgument) -> None:
-    """Deactivate a service: its copies stop, the service stays and can be activated again."""
+    """Deactivate a service and stop its replicas. You can activate it again later.
+
+    Examples:
+        colla deactivate blog
+        colla stop blog
+    """
     async with here.client() as client:
         written = await client.deactivate(name)
-    here.out.result(written, f"{written.name} is inactive; its copies stop.")
+    here.out.result(written, f"Deactivated {written.name}. Its replicas are stopping.")
+
+
+async def restart(
+    here: Here, name: ServiceArgument, wait: WaitOption = True, timeout: TimeoutOption = WAIT_S
+) -> None:
+    """Replace the replicas of a service one by one, with the same files and configuration.
+
+    The version number increases, but `colla rollback` still returns to the version before the last update.
+
+    Examples:
+        colla restart blog
+    """
+    async with here.client() as client:
+        before = await client.service(name)
+        check_active(before)
+        await client.restart(name)
+        report = await client.service(name)
+        if wait:
+            old = {each.replica for each in before.locations}
+            with here.out.progress(f"{name}: restarting") as progress:
+                report = await wait_until_ready(here, client, report, progress, timeout, old)
+    done = f"Restarted {name}. It runs on {node_names_text(report)}."
+    here.out.result(report, done if wait else f"{name} is restarting.")
 
 
 async def scale(
     here: Here,
     name: ServiceArgument,
-    replicas: Annotated[
-        int, typer.Argument(min=1, metavar="COPIES", max=REPLICAS_MAX, help="How many copies.")
-    ],
+    replicas: Annotated[int, typer.Argument(min=1, max=REPLICAS_MAX, help="The number of replicas.")],
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Ask for another number of copies. A service that keeps data runs once: then these are the copies of its data."""
+    """Set the number of replicas of a stateless service.
+
+    A stateful service always runs one replica. Use `colla volume scale` to change how many nodes store its
+    volume.
+
+    Examples:
+        colla scale blog 5
+    """
     async with here.client() as client:
+        if (await client.service(name)).specification.keeps:
+            raise CollaError(
+                "bad_replicas",
+                f"{name} has a volume, so it always runs one replica.",
+                f"To change the number of volume replicas, run `colla volume scale {name} {replicas}`.",
+            )
         written = await client.scale(name, replicas)
-        text = f"{written.name} shall have {copies_text(replicas)}"
+        text = f"Scaled {written.name} to {replicas_text(replicas)}"
         await _report_change(here, client, written, text, timeout if wait else None)
 
 
-async def runs_on(
-    here: Here, name: ServiceArgument, who: Annotated[list[str], typer.Argument(help=WHO_HELP)]
+async def allow(
+    here: Here, name: ServiceArgument, who: Annotated[list[str], typer.Argument(help=ALLOW_HELP)]
 ) -> None:
-    """Say who may run a service of yours, and so read its secrets and its requests.
+    """Choose which members and nodes may run a service.
 
-    Your own computers always may. Who was named before is replaced. With `any`, every member can read it.
+    A node that runs a service can read its secrets and its requests. The owner's nodes are always allowed.
+    The new list replaces the previous one.
+
+    Examples:
+        colla service allow shop ben node:attic
+        colla service allow shop mine
+        colla service allow blog any
     """
     async with here.client() as client:
         report = await client.service((await client.runs_on(name, who)).name)
-    here.out.result(report, f"{report.name} may be run, and its secrets read, by {_runs_on_text(report)}.")
-    _warn_of_no_dispatcher(here, report)
+    here.out.result(report, f"Allowed to run {report.name} and read its secrets: {_runs_on_text(report)}.")
+    warn_of_no_dispatcher(here, report)
 
 
 async def _report_change(
@@ -554,49 +300,168 @@ async def _report_change(
 ) -> None:
     report = await client.service(written.name)
     if wait_s is not None and report.active:
-        with here.out.progress(f"{text}; waiting for its copies") as progress:
-            report = await _wait(here, client, report, progress, wait_s, set())
-    here.out.result(
-        report,
-        f"{text}; it runs on {_places(report)}." if wait_s is not None and report.active else f"{text}.",
-    )
+        with here.out.progress(f"{text}; waiting for its replicas") as progress:
+            report = await wait_until_ready(here, client, report, progress, wait_s, set())
+        text = f"{text}. It runs on {node_names_text(report)}"
+    here.out.result(report, f"{text}.")
 
 
-async def eliminate(
+async def remove_service(
     here: Here,
     name: ServiceArgument,
-    erase: Annotated[bool, typer.Option("--erase", help="Erase its data and their history now.")] = False,
+    purge: Annotated[
+        bool, typer.Option("--purge", help="Delete the volume and its snapshots now, bypassing the trash.")
+    ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Remove a service for good. One that keeps folders lies in the bin for 30 days first, from where `activate` brings it back."""
+    """Remove a service.
+
+    A service with a volume stays in the trash for 30 days, and `colla trash restore` brings it back. Any other
+    service is removed permanently.
+
+    Examples:
+        colla rm blog
+        colla rm wiki --purge --yes
+    """
     async with here.client() as client:
         report = await client.service(name)
         keeps = report.specification.keeps is not None
-        how = f"? Its data are kept for {BIN_DAYS} days." if keeps else " for good?"
-        if keeps and erase:
-            how = " for good, with all its data and their history?"
-        here.confirm(f"Remove {report.name} of {report.owner}{how}", yes, f"{report.name} was not removed.")
-        written = await client.eliminate(name, erase=erase)
-        if keeps and not erase:
+        how = f"? It stays in the trash for {BIN_DAYS} days." if keeps else " permanently?"
+        if keeps and purge:
+            how = " permanently, with its volume and all snapshots?"
+        here.confirm(
+            f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
+        )
+        written = await client.eliminate(name, erase=purge)
+        if keeps and not purge:
             here.out.note(
-                f"Its data stay in the bin until {moment_text((await client.service(name)).erased_at_s)}. "
-                f"`colla activate {name}` brings it back; `colla eliminate {name} --erase` erases them now."
+                f"{name} stays in the trash until {moment_text((await client.service(name)).erased_at_s)}. "
+                f"Restore it with `colla trash restore {name}`, or delete it now with `colla rm {name} --purge`."
             )
-    here.out.result(written, f"{written.name} is removed, known to {count_text(written.copies, 'computer')}.")
+    here.out.result(written, f"Removed {written.name}. {stored_on_text(written.copies)}")
+
+
+async def list_trash(here: Here) -> None:
+    """List the removed services whose volumes are still stored.
+
+    Examples:
+        colla trash ls
+    """
+    async with here.client() as client:
+        found = await client.binned()
+    here.out.rows(
+        found,
+        ("SERVICE", "OWNER", "KEPT UNTIL"),
+        lambda one: (one.name, one.owner, moment_text(one.erased_at_s)),
+    )
+    hint = "Restore a service with `colla trash restore NAME`, or delete it now with `colla rm NAME --purge`."
+    here.out.note(hint if found else "The trash is empty.")
+
+
+async def restore_from_trash(
+    here: Here,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="SERVICE",
+            help="The name of the removed service.",
+            autocompletion=complete_trashed_services,
+        ),
+    ],
+    wait: WaitOption = True,
+    timeout: TimeoutOption = WAIT_S,
+) -> None:
+    """Restore a removed service with its volume, and activate it.
+
+    Examples:
+        colla trash restore wiki
+    """
+    async with here.client() as client:
+        if not (await client.service(name)).erased_at_s:
+            raise CollaError("not_found", f"{name} is not in the trash.", "Run `colla trash ls` to list it.")
+        written = await client.activate(name)
+        await _report_change(here, client, written, f"Restored {written.name}", timeout if wait else None)
+
+
+async def rename_service(here: Here, service: ServiceArgument, new: NewNameArgument) -> None:
+    """Rename a service. Its URL changes too.
+
+    The replicas restart one by one, because programs receive the service name at start-up. Use the new name in
+    later deploys: `colla deploy PATH --name NEW_NAME`.
+
+    Examples:
+        colla service rename blog journal
+    """
+    async with here.client() as client:
+        answer = await client.rename_service(service, new)
+    report_group_change(here, answer, f"Renamed {service} to {new}.")
+
+
+async def transfer_service(
+    here: Here,
+    service: ServiceArgument,
+    member: Annotated[
+        str,
+        typer.Option(
+            "--to", metavar="MEMBER", help="The new owner. Default: you.", autocompletion=complete_members
+        ),
+    ] = "",
+) -> None:
+    """Transfer a service to a new owner. Only its owner or an administrator can do this.
+
+    When a member leaves or is removed, their services stop until they are transferred.
+
+    Examples:
+        colla service transfer calendar
+        colla service transfer calendar --to ben
+    """
+    async with here.client() as client:
+        answer = await client.adopt(service, member)
+    report_group_change(here, answer, f"{service} now belongs to {member or 'you'}.")
+
+
+async def delegate(
+    here: Here,
+    service: ServiceArgument,
+    members: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="MEMBER", help="The delegates. Name none to remove all.", autocompletion=complete_members
+        ),
+    ] = None,
+) -> None:
+    """Let other members change a service as its owner can. The new list replaces the previous one.
+
+    Examples:
+        colla service delegate calendar ben cleo
+    """
+    async with here.client() as client:
+        answer = await client.delegate(service, members or [])
+    text = (
+        f"{list_text(members)} may now change {service}." if members else f"{service} has no delegates now."
+    )
+    report_group_change(here, answer, text)
 
 
 async def logs(
     here: Here,
     name: ServiceArgument,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=1000, help="The newest so many.")] = 200,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on showing what is written.")] = False,
+    lines: Annotated[
+        int,
+        typer.Option("--tail", "-n", metavar="COUNT", min=0, max=1000, help="How many recent lines to show."),
+    ] = 200,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
     container: Annotated[
-        str, typer.Option("--container", "-c", help="Of those lines, only this container's.")
+        str, typer.Option("--container", "-c", help="Of these lines, show only those from this container.")
     ] = "",
 ) -> None:
-    """Show what the service's copies wrote, wherever they run, in the order of time.
+    """Show the output of all replicas of a service in time order.
 
-    Its owner and administrators see all of it, others what the copy on their own computer wrote.
+    The owner and administrators see all replicas. Other members see only the replica on their own node.
+
+    Examples:
+        colla logs shop --tail 20
+        colla logs shop --follow
     """
     seen = False
     async with here.client() as client:
@@ -614,17 +479,25 @@ async def logs(
             seen = True
         report = await client.service(name) if not seen else None
     if report is not None and not here.out.json:
-        runs = f"Its copies run on {_places(report)}." if report.locations else "No copy runs."
-        here.out.note(f"Nothing was written. {runs}")
+        runs = (
+            f"The service runs on {node_names_text(report)}."
+            if report.locations
+            else "No replica is running."
+        )
+        here.out.note(f"There are no logs. {runs}")
 
 
 async def stats(here: Here, name: ServiceArgument) -> None:
-    """Show what each copy of the service uses, wherever it runs."""
+    """Show the CPU time, memory and process count of each replica of a service.
+
+    Examples:
+        colla stats shop
+    """
     async with here.client() as client:
         reports = await client.stats(name)
     here.out.rows(
         reports,
-        ("COMPUTER", "COPY", "CPU", "MEMORY", "PROCESSES"),
+        ("NODE", "REPLICA", "CPU", "MEMORY", "PROCESSES"),
         lambda report: (
             report.node,
             short_id(report.replica),
@@ -636,11 +509,18 @@ async def stats(here: Here, name: ServiceArgument) -> None:
 
 
 async def why(here: Here, name: ServiceArgument, verbose: VerboseOption = False) -> None:
-    """Explain why the copies run where they run and what is missing; with --verbose, what happened."""
+    """Explain where the replicas of a service run and why any are missing.
+
+    With --verbose, the output includes the master, placement scores and recent decisions.
+
+    Examples:
+        colla why blog
+        colla why blog --verbose
+    """
     async with here.client() as client:
         report = await client.why(name, advice=True)
         if report.serving:
-            await _warn_of_unkept(here, client, await client.service(name))
+            await warn_of_lost_files(here, client, await client.service(name))
     if here.out.json:
         here.out.answer(report)
     elif here.out.plain(verbose):
@@ -663,26 +543,23 @@ def _show_failures(here: Here, report: WhyReport) -> None:
             f"Version {one.version} failed on {one.node} {duration_text(one.age_s)} ago. {one.ending}"
         )
         for line in one.lines:
-            here.out.note(f"  | {line}")
+            here.out.verbatim_note(f"  | {line}")
         here.out.note(f"{one.cause} {one.hint}")
 
 
 def _show_why_plainly(here: Here, report: WhyReport) -> None:
-    here.out.say(_running_text(report, copies_text(report.wanted)))
+    here.out.say(_running_text(report, replicas_text(report.wanted)))
     here.out.table(
-        ("COMPUTER", "VERDICT", "REASON"),
+        ("NODE", "RESULT", "REASON"),
         [(line.node, line.verdict, _plain_reason(line)) for line in report.lines],
     )
     if report.history:
-        here.out.say(f"`colla why {report.service} --verbose` tells what happened.", "dim")
+        here.out.say(f"Run `colla why {report.service} --verbose` to see recent decisions.", "dim")
 
 
 def _plain_reason(line: WhyLineReport) -> str:
-    """Reasons come from other computers, in the words of the code; that of a refusal begins with its code."""
-    reason = re.sub(r"^[a-z_]+: ", "", line.reason) if line.verdict == "refused" else line.reason
-    for inner, plain in REASON_WORDS.items():
-        reason = re.sub(rf"(?<!\S){inner}(?![\w-])", plain, reason)
-    return reason
+    """Return the reason without the error code that precedes the text of a refusal."""
+    return re.sub(r"^[a-z_]+: ", "", line.reason) if line.verdict == "refused" else line.reason
 
 
 def _running_text(report: WhyReport, wanted: str) -> str:
@@ -694,39 +571,12 @@ def _show_why(here: Here, report: WhyReport) -> None:
     out = here.out
     if out.terminal:
         running = _running_text(report, count_text(report.wanted, "replica"))
-        out.say(f"{running} Master: {report.master or 'none known'} (term {report.term}).")
+        out.say(f"{running} Master: {report.master or 'unknown'} (term {report.term}).")
     out.table(
-        ("COMPUTER", "VERDICT", "REASON", "SCORE"),
+        ("NODE", "RESULT", "REASON", "SCORE"),
         [(line.node, line.verdict, line.reason, f"{line.score:.2f}") for line in report.lines],
     )
     if out.terminal and report.history:
         out.say("")
         for text in report.history:
             out.say(f"  {text}", "dim")
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands."""
-
-    def declare(body: object, *examples: str, name: str | None = None, hidden: bool = False) -> None:
-        command(app, SERVICES_PANEL, examples=examples, name=name, hidden=hidden)(body)  # type: ignore[arg-type]
-
-    declare(
-        deploy,
-        "colla deploy ./site",
-        "colla deploy ./shop --name shop --copies 5 --env MODE=live",
-        "colla deploy . --command 'python3 app.py' --health /up",
-        "colla deploy ./wiki --keep /data",
-        "colla deploy ./draft --inactive",
-    )
-    declare(services, "colla services", "colla services --json | jq '.[].url'")
-    declare(show, "colla show blog")
-    declare(activate, "colla activate blog")
-    declare(deactivate, "colla deactivate blog")
-    declare(runs_on, "colla runs-on shop ben node:attic", "colla runs-on shop mine", "colla runs-on blog any")
-    declare(scale, "colla scale blog 5")
-    declare(eliminate, "colla eliminate blog", "colla eliminate blog --yes")
-    declare(eliminate, "colla rm blog", name="rm", hidden=True)
-    declare(logs, "colla logs shop -n 20", "colla logs shop --follow")
-    declare(stats, "colla stats shop")
-    declare(why, "colla why blog", "colla why blog --verbose")

@@ -1,4 +1,4 @@
-"""Commands that start nodes: `group create`, `join`, `up`, `demo`; and `group list`, which says which nodes this computer has.
+"""Commands that start a node: `colla group create`, `colla join` and `colla up`.
 
 The only commands that import the node, each when it runs.
 
@@ -25,7 +25,7 @@ import msgspec
 import typer
 
 from colla.cli.autostart import offer_autostart
-from colla.cli.command import COMPUTER_PANEL, GROUP_PANEL, TRY_PANEL, Here, command, until, wait_for_end
+from colla.cli.command import Here, until, wait_for_end
 from colla.cli.contributing import (
     Gives,
     ask_contribution,
@@ -61,28 +61,40 @@ class ElectionName(enum.StrEnum):
     CONTENTION = "contention"
 
 
-MemberOption = Annotated[str | None, typer.Option("--member", help="My name in the group; else the login.")]
-ComputerOption = Annotated[str | None, typer.Option("--computer", help="This computer's name in the group.")]
+MemberOption = Annotated[
+    str | None,
+    typer.Option("--member", metavar="NAME", help="Your name in the group. Default: your login name."),
+]
+NodeNameOption = Annotated[
+    str | None, typer.Option("--node-name", help="The name of this node. Default: the host name.")
+]
 PortOption = Annotated[
     int,
-    typer.Option("--port", min=0, max=65535, help="UDP port for the group; 0 takes a free one and keeps it."),
+    typer.Option(
+        "--port", min=0, max=65535, help="The UDP port for traffic between nodes. 0 picks a free port once."
+    ),
 ]
 GatewayPortOption = Annotated[
     int | None,
-    typer.Option("--gateway-port", min=0, max=65535, help="TCP port of the gateway on this computer (8642)."),
+    typer.Option(
+        "--gateway-port", min=0, max=65535, help="The TCP port of the local gateway. Default: 8642."
+    ),
 ]
-IntroducerOption = Annotated[
+ExternalRelayOption = Annotated[
     bool | None,
     typer.Option(
-        "--introducer/--no-introducer",
-        help="Use the relay outside the group that the ticket names; else you are asked.",
+        "--external-relay/--no-external-relay",
+        help="Use the external relay that the invite offers. By default, you are asked.",
     ),
+]
+JoinTimeoutOption = Annotated[
+    float, typer.Option("--timeout", metavar="SECONDS", min=1.0, help="The maximum time to wait.")
 ]
 LanOption = Annotated[
     bool,
     typer.Option(
         "--lan/--no-lan",
-        help="Find the group's computers on the local network, and ask its router for a port.",
+        help="Discover nodes on the LAN and request a port mapping from its router (the default).",
     ),
 ]
 
@@ -91,9 +103,9 @@ class GroupHere(msgspec.Struct, frozen=True):
     """One group that this computer is in. What only its node knows is empty while that does not run."""
 
     name: str
-    folder: str
+    directory: str
     running: bool
-    computer: str = ""
+    node: str = ""
     member: str = ""
     gateway: str = ""
     port: int = 0
@@ -111,50 +123,35 @@ async def look(folder: Path) -> GroupHere:
     return GroupHere(folder.name, str(folder), True, node.name, node.member_name, node.gateway, node.port)
 
 
-async def list_groups(here: Here) -> None:
-    """List the groups that this computer is in. Each has a node, a port and a gateway of its own.
-
-    Where there are several, `--group NAME` says which one a command means.
-    """
-    found = [await look(folder) for folder in groups(here.home)]
-    if here.out.json:
-        here.out.answer(found)
-        return
-    rows = [
-        (
-            each.name,
-            "running" if each.running else "stopped",
-            each.computer or "–",
-            each.member or "–",
-            f"http://NAME.localhost:{each.gateway.rpartition(':')[2]}/" if each.gateway else "–",
-            str(each.port) if each.port else "–",
-        )
-        for each in found
-    ]
-    here.out.table(("GROUP", "IS", "COMPUTER", "I AM", "SERVICES AT", "PORT"), rows)
-
-
 async def create(
     here: Here,
-    name: Annotated[str, typer.Argument(help="The group's name: small letters, digits, hyphens.")],
+    name: Annotated[str, typer.Argument(help="The group name: lowercase letters, digits and hyphens.")],
     gives: Gives,
     election: Annotated[
         ElectionName,
-        typer.Option("--election", help="How the computer that looks after a service is found. For good."),
+        typer.Option(
+            "--election",
+            metavar="METHOD",
+            help="How the master of each service is elected: hashing or contention. It cannot be changed later.",
+        ),
     ] = ElectionName.HASHING,
     member: MemberOption = None,
-    computer: ComputerOption = None,
+    computer: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
-    up: Annotated[
-        bool, typer.Option("--up/--no-up", help="Start colla on this computer (the default).")
-    ] = True,
+    up: Annotated[bool, typer.Option("--up/--no-up", help="Start the node (the default).")] = True,
 ) -> None:
-    """Found a group on this computer, and start colla for it.
+    """Create a group and start its first node on this computer.
 
-    Asks what this computer should give. It proposes, and takes where nobody can answer, what is reasonable: all five agents, half its cores, a quarter of its memory,
-    10 GB of disk, web sites and contained programs.
+    The command asks what the node should contribute. The default, which also applies without a terminal, is
+    all five agents, half of the CPU cores, a quarter of the memory and up to 10 GB of disk, for websites and
+    sandboxed programs.
+
+    Examples:
+        colla group create our-club
+        colla group create lab --election contention --member ana --node-name nas
+        colla group create our-club --cpus 2 --disk 50GB --environments static
     """
     from colla.node.group_folder import found_group
 
@@ -176,7 +173,7 @@ async def create(
         _say_ready(here, folder, None, contribution)
         return
     try:
-        with here.out.progress(f"starting colla for {name}"):
+        with here.out.progress(f"starting the node for {name}"):
             node = await start_in_background(folder)
     except BaseException:
         # Nobody else knows of this group yet.
@@ -194,30 +191,36 @@ async def create(
 async def join(
     here: Here,
     gives: Gives,
-    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TICKET")] = None,
+    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TOKEN")] = None,
     member: MemberOption = None,
-    computer: ComputerOption = None,
+    computer: NodeNameOption = None,
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
-    timeout: Annotated[float, typer.Option("--timeout", min=1.0, help="Seconds to wait.")] = JOIN_TIMEOUT_S,
-    introducer: IntroducerOption = None,
+    timeout: JoinTimeoutOption = JOIN_TIMEOUT_S,
+    introducer: ExternalRelayOption = None,
 ) -> None:
-    """Join a group with a ticket, and start colla on this computer.
+    """Join a group with a join token, and start this node.
 
-    The ticket is read from stdin, or asked for: an argument could be seen by every user of this computer.
-    Asks what this computer should give; where nobody can answer it gives nothing until you say `colla contribute`.
+    The token is read from stdin or from a prompt, because other users of this computer can see command-line
+    arguments. The command asks what the node should contribute. Without a terminal or options, the node
+    contributes nothing until you run `colla node contribute`.
+
+    Examples:
+        colla join
+        echo colla1… | colla join --contribute all --node-name nas
+        colla join --contribute nothing < invite.txt
     """
     from colla.node.group_folder import prepare_join, ticket_in
 
     if words:
         raise CollaError(
             "bad_usage",
-            "A ticket is no argument: every user of this computer can see those.",
-            "Run `colla join` alone and paste it. If others may have looked, have it revoked and ask for a new one.",
+            "Do not pass the join token as an argument, because other users of this computer can see arguments.",
+            "Run `colla join` and paste the token. If someone may have seen it, have it revoked and ask for a new one.",
         )
     if sys.stdin.isatty():
-        here.out.note("Paste the ticket, then press Enter:")
+        here.out.note("Paste the invite, then press Enter:")
     text = ticket_in(sys.stdin)
     mine = inspect_computer(here.home)
     if gives.says_something or here.out.json or not _turn_to_person():
@@ -237,7 +240,7 @@ async def join(
         _agreed_introducer(here, text, introducer),
     )
     try:
-        text = f"asking the computers of {folder.name} to let this one in"
+        text = f"joining {folder.name}"
         with here.out.progress(text) as progress:
             await start_in_background(folder)
             node = await _wait_until_joined(
@@ -272,8 +275,10 @@ def _agreed_introducer(here: Here, ticket: str, agreed: bool | None) -> str:
 
     url = introducer_of(ticket)
     if url and agreed is None and not here.out.json and _turn_to_person():
-        here.out.note(f"This ticket offers to meet through {url}, which is outside the group.")
-        here.out.note("It would see your addresses, when you talk and how much, never what.")
+        here.out.note(f"This invite offers the external relay {url}, which is not part of the group.")
+        here.out.note(
+            "The relay would see your addresses and the timing and size of your traffic, but not its content."
+        )
         agreed = here.out.ask("Use it?", default=False)
     return url if agreed else ""
 
@@ -288,9 +293,9 @@ async def _wait_until_joined(
         if report.no_way and report.no_way.line != shown:
             shown = report.no_way.line
             say = here.out.warn if here.out.json else here.out.note
-            say(f"No way leads to the group yet. {report.no_way.why}")
-            say("Send this line to who invited you, and leave this running:")
-            say(shown)
+            say(f"The group is not reachable yet. {report.no_way.why}")
+            say("Leave this command running, and send the following line to the person who invited you:")
+            (here.out.warn if here.out.json else here.out.verbatim_note)(shown)
         if report.join_problem:
             tell(report.join_problem)
         return report.joined or bool(report.join_problem and not report.join_again)
@@ -302,11 +307,12 @@ async def _wait_until_joined(
     if node.join_problem and not node.join_again:
         raise CollaError("join_refused", node.join_problem)
     if node.join_problem and not node.no_way:
-        raise CollaError("timeout", node.join_problem, "Then join again, with the same ticket.")
+        raise CollaError("timeout", node.join_problem, "Then run `colla join` again with the same invite.")
+    reason = node.no_way.why if node.no_way else "At least one node must be online and reachable."
     raise CollaError(
         "timeout",
-        f"No computer of {node.group_name} answered within {timeout_s:.0f} s.",
-        f"{node.no_way.why if node.no_way else 'One of them must be on and reachable.'} You can join again with the same ticket.",
+        f"No node of {node.group_name} responded within {timeout_s:.0f} s.",
+        f"{reason} You can run `colla join` again with the same invite.",
     )
 
 
@@ -329,33 +335,41 @@ def kill(folder: Path, pid: int, *, keep_replicas: bool) -> None:
 def _say_ready(here: Here, folder: Path, node: NodeReport | None, contribution: Contribution) -> None:
     out = here.out
     if out.json:
-        out.answer(node if node is not None else {"folder": str(folder)})
+        out.answer(node if node is not None else {"directory": str(folder)})
         return
     if node is None:
-        out.say(f"The group {folder.name} is founded in {folder}. `colla up` starts it.")
+        out.say(f"Created the group {folder.name} in {folder}. Start its node with `colla up -d`.")
         return
-    out.say(f"{node.member_name} is in {node.group_name} with the computer {node.name}, which is up.")
+    out.say(f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name}).")
     gives = dict(describe(contribution))
     if contribution == GIVES_NOTHING:
-        out.note("It gives nothing. `colla contribute` changes that at any time.")
+        out.note("It contributes nothing. You can change this with `colla node contribute`.")
     else:
         out.note(
-            f"It gives {cores_text(contribution.cpus)}, {gives['memory']} memory, {gives['disk']} disk, and runs "
-            f"{gives['environments']}. `colla contribute` changes that at any time."
+            f"It contributes {cores_text(contribution.cpus)}, {gives['memory']} of memory and {gives['disk']} of "
+            f"disk (environments: {gives['environments']}). You can change this with `colla node contribute`."
         )
-    out.note(f"See the group at {page_url(node.gateway)} (colla dashboard). Next: colla invite, colla deploy")
+    out.note(f"The dashboard is at {page_url(node.gateway)} (`colla dashboard`).")
+    out.note("Next, run `colla invite` or `colla deploy`.")
 
 
 async def up(
     here: Here,
-    background: Annotated[bool, typer.Option("--background", "-b", help="Start it and return.")] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", help="Write the log into its file only.")] = False,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log details as well.")] = False,
+    background: Annotated[
+        bool, typer.Option("--detach", "-d", help="Run the node in the background.")
+    ] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", help="Write the log only to its file.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log debug messages too.")] = False,
 ) -> None:
-    """Start colla on this computer. It stays in the foreground and says goodbye on Ctrl-C, unless --background.
+    """Start this node. To start a Compose app instead, use `colla deploy`.
 
-    Copies that ran on while it was down are found again. With --background and without --group it starts for all groups of
-    this computer.
+    Without --detach, the node runs in the foreground and shuts down cleanly on Ctrl-C. It reattaches to
+    replicas that kept running while it was stopped. With --detach and without --group, the nodes of all groups
+    on this computer start.
+
+    Examples:
+        colla up
+        colla up -d
     """
     if background:
         await _start_all(here)
@@ -376,13 +390,13 @@ async def _start_all(here: Here) -> None:
         await _refuse_second(wanted[0])
     nodes = []
     for folder in stopped:
-        with here.out.progress(f"starting colla for {folder.name}"):
+        with here.out.progress(f"starting the node for {folder.name}"):
             nodes.append(await start_in_background(folder))
     if here.out.json:
         here.out.answer(nodes[0] if len(wanted) == 1 else nodes)
         return
     for node in nodes:
-        here.out.say(f"{node.name} is up in {node.group_name} (process {node.pid}).")
+        here.out.say(f"The node {node.name} is running in the group {node.group_name} (process {node.pid}).")
 
 
 async def _refuse_second(folder: Path) -> None:
@@ -393,8 +407,10 @@ async def _refuse_second(folder: Path) -> None:
         if error.code != "not_running":
             raise
         return
-    hint = "`colla status` asks it; `colla down` stops it."
-    raise CollaError("already_running", f"colla for {folder.name} runs already (process {pid}).", hint)
+    hint = "Run `colla status` to check it, or `colla down` to stop it."
+    raise CollaError(
+        "already_running", f"The node for {folder.name} is already running (process {pid}).", hint
+    )
 
 
 async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) -> NodeReport:
@@ -426,7 +442,9 @@ async def start_in_background(folder: Path, timeout_s: float = START_TIMEOUT_S) 
     if process.poll() is None:
         _end(process)
         raise CollaError(
-            "timeout", f"colla did not answer within {timeout_s:.0f} s.", f"Look at {folder / LOG_NAME}"
+            "timeout",
+            f"The node did not start within {timeout_s:.0f} s.",
+            f"See its log: {folder / LOG_NAME}",
         )
     raise _start_error(errors, process.returncode)
 
@@ -459,36 +477,16 @@ def _start_error(errors: Path, code: int) -> CollaError:
     if not text and shutil.disk_usage(errors.parent).free < ROOM_BYTES_MIN:
         # What it said went the way of all that is written there.
         return full_disk(errors.parent)
-    last = text.splitlines()[-1] if text else "it said nothing"
+    last = text.splitlines()[-1] if text else "no error message"
     try:
         said = msgspec.json.decode(last, type=ApiError)
     except msgspec.DecodeError:
         return CollaError(
             "start_failed",
-            f"colla ended with {code}: {last[-ERROR_CHARACTERS_MAX:]}",
-            "`colla up --verbose` shows all that it says.",
+            f"The node exited with code {code}: {last[-ERROR_CHARACTERS_MAX:]}",
+            "Run `colla up --verbose` to see its full output.",
         )
     return CollaError(said.code, said.message[:ERROR_CHARACTERS_MAX], said.hint)
-
-
-async def demo(
-    here: Here,
-    site: Annotated[
-        Path | None, typer.Option("--site", exists=True, file_okay=False, help="Your own web site instead.")
-    ] = None,
-    keep: Annotated[bool, typer.Option("--keep", help="Let the group run on at the end.")] = False,
-    election: Annotated[
-        ElectionName, typer.Option("--election", help="How the master of a service is found.")
-    ] = ElectionName.HASHING,
-) -> None:
-    """Watch six computers die one by one, in turns and all at once, while two services stay alive. Under three minutes.
-
-    Real processes in a temporary folder, real links, real disks. It fails if a service is lost, or if a request of its
-    client fails while a replica lives.
-    """
-    from colla.cli.demo.play import play
-
-    await play(here.out, election.value, site, keep=keep)
 
 
 def _login_name() -> str:
@@ -499,38 +497,9 @@ def _login_name() -> str:
 
 
 def _computer_name() -> str:
-    return label(socket.gethostname().partition(".")[0], "computer")
+    return label(socket.gethostname().partition(".")[0], "node")
 
 
 def label(text: str, otherwise: str) -> str:
     """A name as the group allows it, made from any text; `otherwise` where nothing is left."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or otherwise
-
-
-def add(app: typer.Typer, group: typer.Typer) -> None:
-    """Declare these commands."""
-    command(group, GROUP_PANEL, name="list", examples=("colla group list",))(list_groups)
-    command(
-        group,
-        GROUP_PANEL,
-        examples=(
-            "colla group create our-club",
-            "colla group create lab --election contention --member ana --computer nas",
-            "colla group create our-club --cpus 2 --disk 50GB --environments static",
-        ),
-    )(create)
-    command(
-        app,
-        GROUP_PANEL,
-        examples=(
-            "colla join",
-            "echo colla1… | colla join --give all --computer nas",
-            "colla join --give nothing < invitation.txt",
-        ),
-    )(join)
-    command(app, COMPUTER_PANEL, examples=("colla up", "colla up --background"))(up)
-    command(
-        app,
-        TRY_PANEL,
-        examples=("colla demo", "colla demo --keep", "colla demo --site ./site --election contention"),
-    )(demo)

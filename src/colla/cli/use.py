@@ -1,4 +1,4 @@
-"""Commands to use services, and the group's page."""
+"""Commands that connect to a service or the dashboard: `open`, `port-forward`, `exec` and `dashboard`."""
 
 from __future__ import annotations
 
@@ -12,29 +12,17 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
-from colla.cli.command import USE_PANEL, Here, ServiceArgument, command, node_stopped
-from colla.cli.output import short_id
+from colla.cli.command import Here, ServiceArgument, node_stopped
+from colla.cli.completion import complete_nodes
 from colla.client.client import Client
-from colla.client.types import ComputerReport, ServiceReport
+from colla.client.types import ServiceReport
 from colla.model.errors import CollaError
 
-
-class Located(msgspec.Struct, frozen=True):
-    """What `locate --json` answers."""
-
-    service: str
-    url: str
-    replicas: tuple[LocatedReplica, ...]
-
-
-class LocatedReplica(msgspec.Struct, frozen=True):
-    """One live replica, the computer that runs it, and how that is reached from here."""
-
-    replica: str
-    node: str
-    node_name: str
-    path: str
-    rtt_ms: float
+PrintOption = Annotated[bool, typer.Option("--print", help="Print the URL without opening a browser.")]
+LoginOption = Annotated[
+    bool,
+    typer.Option("--login", help="Print a one-time login link, for a browser that runs as another user."),
+]
 
 
 class PageOpened(msgspec.Struct, frozen=True):
@@ -43,17 +31,13 @@ class PageOpened(msgspec.Struct, frozen=True):
     url: str
 
 
-async def dashboard(
-    here: Here,
-    show_only: Annotated[bool, typer.Option("--print", help="Print the address, open nothing.")] = False,
-    enter: Annotated[
-        bool,
-        typer.Option(
-            "--enter", help="Print an address that lets in, once, a browser which runs as another user."
-        ),
-    ] = False,
-) -> None:
-    """Open the group's page in the browser: who is here, what runs where, and what would happen if a computer died."""
+async def dashboard(here: Here, show_only: PrintOption = False, enter: LoginOption = False) -> None:
+    """Open the dashboard in your browser.
+
+    Examples:
+        colla dashboard
+        colla dashboard --login
+    """
     async with here.client() as client:
         if enter:
             entrance = await client.page_entrance()
@@ -96,24 +80,25 @@ class Opened(msgspec.Struct, frozen=True):
     loopback_url: str
 
 
+def check_active(report: ServiceReport) -> None:
+    """Raise `CollaError("inactive")` unless the service is active."""
+    if not report.active:
+        hint = f"Its owner can start it with `colla start {report.name}`."
+        raise CollaError("inactive", f"{report.name} is not active.", hint)
+
+
 async def open_service(
-    here: Here,
-    name: ServiceArgument,
-    show_only: Annotated[bool, typer.Option("--print", help="Print the address, open nothing.")] = False,
-    enter: Annotated[
-        bool,
-        typer.Option(
-            "--enter", help="Print an address that lets in, once, a browser which runs as another user."
-        ),
-    ] = False,
+    here: Here, name: ServiceArgument, show_only: PrintOption = False, enter: LoginOption = False
 ) -> None:
-    """Open a service in the browser, and print its address."""
+    """Open a service in your browser and print its URL.
+
+    Examples:
+        colla open blog
+        curl "$(colla open blog --print)"
+    """
     async with here.client() as client:
         report = await client.service(name)
-        if not report.active:
-            raise CollaError(
-                "inactive", f"{report.name} is not active.", f"Its owner can: colla activate {name}"
-            )
+        check_active(report)
         opening = here.out.terminal and not show_only
         entrance = await client.entrance(report.name) if enter or opening else None
         if enter and entrance is not None:
@@ -125,7 +110,7 @@ async def open_service(
     else:
         here.out.say(report.url)
         if loopback:
-            here.out.note(f"Programs that cannot find this name reach it at {loopback}")
+            here.out.note(f"Programs that cannot resolve this host name can use {loopback}")
     if entrance is not None:
         import webbrowser
 
@@ -146,52 +131,25 @@ async def _loopback_url(client: Client, name: str) -> str:
     return f"http://127.0.0.1:{answer.port}/"
 
 
-async def locate(here: Here, name: ServiceArgument) -> None:
-    """Show where a service's copies run and how they are reached from here."""
-    async with here.client() as client:
-        report = await client.service(name)
-        computers = {each.node: each for each in await client.computers()}
-    located = _located(report, computers)
-    if here.out.json:
-        here.out.answer(located)
-        return
-    if not report.active:
-        raise CollaError("inactive", f"{report.name} is not active.", f"Its owner can: colla activate {name}")
-    if not located.replicas:
-        raise CollaError(
-            "service_down", f"No copy of {report.name} answers.", f"`colla why {name}` says why."
-        )
-    here.out.table(
-        ("COMPUTER", "COPY", "REACHED"),
-        [(each.node_name, short_id(each.replica), _way(each)) for each in located.replicas],
-    )
-    here.out.note(f"All of them: {report.url}")
-
-
-def _located(report: ServiceReport, computers: dict[str, ComputerReport]) -> Located:
-    replicas = []
-    for each in report.locations:
-        computer = computers.get(each.node)
-        me = computer is not None and computer.me
-        path = "here" if me else computer.path if computer is not None else ""
-        rtt_ms = computer.rtt_ms if computer is not None else 0.0
-        replicas.append(LocatedReplica(each.replica, each.node, each.node_name, path, rtt_ms))
-    return Located(report.name, report.url, tuple(replicas))
-
-
-def _way(replica: LocatedReplica) -> str:
-    return (
-        f"{replica.path or 'not linked'} {replica.rtt_ms:.0f} ms" if replica.rtt_ms else replica.path or "–"
-    )
-
-
-async def forward(
+async def port_forward(
     here: Here,
     name: ServiceArgument,
-    port: Annotated[int, typer.Argument(min=0, max=65535, help="The local port; 0 takes a free one.")] = 0,
-    to: Annotated[str, typer.Option("--to", help="A port of its containers: 2222, db:5432, 19132/udp.")] = "",
+    port: Annotated[
+        int, typer.Argument(min=0, max=65535, help="The local port. Default: any free port.")
+    ] = 0,
+    to: Annotated[
+        str,
+        typer.Option("--to", metavar="PORT", help="A container port, such as 2222, db:5432 or 19132/udp."),
+    ] = "",
 ) -> None:
-    """Open a local port that leads to a live copy, until you stop it with Ctrl-C. For HTTP; for any protocol over TCP where the service says `protocol = "tcp"`."""
+    """Forward a local port to a replica of a service until you press Ctrl-C.
+
+    The port carries HTTP, or any TCP protocol if colla.toml sets `protocol = "tcp"`.
+
+    Examples:
+        colla port-forward shop 8000
+        colla port-forward shop 5432 --to db:5432
+    """
     async with here.client() as client:
         answer = await client.forward(name, port, to)
         try:
@@ -199,31 +157,43 @@ async def forward(
                 here.out.answer(answer)
             else:
                 here.out.say(f"127.0.0.1:{answer.port}")
-                here.out.note(f"leads to {answer.service}, until Ctrl-C")
+                here.out.note(f"Forwarding to {answer.service}. Press Ctrl-C to stop.")
             # The stream of notices ends when the node does; nothing else ends a forward.
             async for _ in client.notices():
                 pass
         except asyncio.CancelledError:
             await client.close_forward(f"{answer.port}udp" if answer.udp else answer.port)
             raise
-    raise node_stopped("The node stopped, and the forward with it.")
+    raise node_stopped("Port forwarding ended because the node stopped.")
 
 
 async def execute(
     here: Here,
     name: ServiceArgument,
     words: Annotated[
-        list[str], typer.Argument(metavar="COMMAND", help="After `--`: the command, as in -- ls -l.")
+        list[str], typer.Argument(metavar="COMMAND", help="The command and its arguments, after `--`.")
     ],
-    on: Annotated[str, typer.Option("--on", help="On this computer; else on any that runs a copy.")] = "",
+    on: Annotated[
+        str,
+        typer.Option(
+            "--node",
+            help="Use the replica on this node. Default: any replica.",
+            autocompletion=complete_nodes,
+        ),
+    ] = "",
     timeout: Annotated[
-        float, typer.Option("--timeout", min=0.1, max=3600, help="Seconds it may take.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0.1, max=3600, help="The time limit.")
     ] = 60.0,
-    container: Annotated[str, typer.Option("--container", "-c", help="In this one of its containers.")] = "",
+    container: Annotated[str, typer.Option("--container", "-c", help="Run in this container.")] = "",
 ) -> None:
-    """Run a command beside a copy of the service, as isolated as that, where the computer's owner allows it.
+    """Run a command in the sandbox of a replica.
 
-    It has the program's variables and files, and no input. Ctrl-C ends it. The exit code is the command's.
+    The node's owner must allow this with `colla node contribute --exec`. The command sees the program's files
+    and environment variables, and gets no input. Ctrl-C stops it. colla exits with the command's exit code.
+
+    Examples:
+        colla exec shop -- ls -l
+        colla exec shop --node attic -- ps
     """
     code: int | None = None
     async with here.client() as client:
@@ -236,19 +206,6 @@ async def execute(
                 raise CollaError("not_run", f"{output.node}: {output.problem}")
             code = output.code
     if code is None:
-        raise CollaError("unreachable", "The command was cut off.", "Try again.")
+        raise CollaError("unreachable", "The connection was lost before the command finished.", "Try again.")
     if code:
         raise typer.Exit(code if code > 0 else 128 - code)
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands."""
-    command(app, USE_PANEL, examples=("colla dashboard", "colla dashboard --enter"))(dashboard)
-    command(app, USE_PANEL, name="open", examples=("colla open blog", 'curl "$(colla open blog --print)"'))(
-        open_service
-    )
-    command(app, USE_PANEL, examples=("colla locate blog",))(locate)
-    command(
-        app, USE_PANEL, name="exec", examples=("colla exec shop -- ls -l", "colla exec shop --on attic -- ps")
-    )(execute)
-    command(app, USE_PANEL, examples=("colla forward shop 8000", "curl http://127.0.0.1:8000/"))(forward)

@@ -60,7 +60,7 @@ OUT_OF_MEMORY: Final = Kind(
 OTHER_PROCESSOR: Final = Kind(
     r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|SIGILL|illegal instruction",
     "It is made for another kind of processor or system, or is a script without a first line `#!…`.",
-    "Build it for that computer (`uname -sm` there), or name others with --runs-on.",
+    "Build it for that computer (`uname -sm` there), or name others with --allow.",
     True,
 )
 CERTAIN: Final[tuple[Kind, ...]] = (
@@ -227,7 +227,7 @@ WRITTEN: Final = (
     Kind(
         r"permission denied|operation not permitted",
         "It does what its sandbox forbids.",
-        "Let it listen on $PORT, and write only into $TMPDIR or a folder that is kept (--keep).",
+        "Let it listen on $PORT, and write only into $TMPDIR or a folder that is kept (--volume).",
         of_image="See that the image's USER may use the file or folder shown.",
         of_compose="See that the container's `user` may use the file or folder shown, and that `cap_drop` takes nothing that it needs.",
     ),
@@ -260,8 +260,8 @@ ENDINGS: Final = (
     Kind(
         r"not ready within",
         "Its health check does not pass.",
-        "Correct --health, or [healthcheck] in colla.toml; `start_period_s` there gives it longer.",
-        of_compose="Correct --health, or its `healthcheck`; `start_period` there gives it longer.",
+        "Correct --healthcheck, or [healthcheck] in colla.toml; `start_period_s` there gives it longer.",
+        of_compose="Correct --healthcheck, or its `healthcheck`; `start_period` there gives it longer.",
     ),
     Kind(
         r"with code 0\b",
@@ -278,7 +278,7 @@ ENDINGS: Final = (
     Kind(
         r"could not be (?:started|fetched|made)|were damaged|^(?-i:[a-z])",
         "That computer could not run it.",
-        "`colla doctor` there says more; --runs-on names others.",
+        "`colla doctor` there says more; --allow names others.",
         True,
     ),
 )
@@ -366,17 +366,17 @@ def no_room(specification: Specification, reasons: Sequence[tuple[str, str]]) ->
     """That no computer takes the service; `reasons` has the name of each, and why not."""
     mib, kind = specification.limits.memory_bytes >> 20, specification.environment
     steps = {
-        "memory": f"It asks for {mib} MiB: ask for less with --memory, deactivate another service, or give more: colla contribute --memory SIZE",
-        "disk": "Make it smaller, or give more: colla contribute --disk SIZE",
-        "environment": f"On one of them, add {kind} to what it runs: colla contribute --environments {','.join(dict.fromkeys(('static', kind)))}",
-        "label": "Take it out of [labels] in colla.toml, or label one: colla contribute --label KEY=VALUE",
-        "Internet": "On one of them: colla contribute --outgoing",
-        "other computers": "Name others with --runs-on.",
+        "memory": f"It asks for {mib} MiB: ask for less with --memory, deactivate another service, or give more: colla node contribute --memory SIZE",
+        "disk": "Make it smaller, or give more: colla node contribute --disk SIZE",
+        "environment": f"On one of them, add {kind} to what it runs: colla node contribute --environments {','.join(dict.fromkeys(('static', kind)))}",
+        "label": "Take it out of [labels] in colla.toml, or label one: colla node contribute --label KEY=VALUE",
+        "Internet": "On one of them: colla node contribute --egress",
+        "other computers": "Name others with --allow.",
     }
     said = " ".join(reason for _, reason in reasons)
     hint = next(
         (step for word, step in steps.items() if word in said),
-        "Let one give more: colla contribute --give all",
+        "Let one give more: colla node contribute --contribute all",
     )
     lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
     return CollaError(

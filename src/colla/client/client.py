@@ -78,7 +78,7 @@ class Client:
                 raw = b"".join([piece async for piece in self._ask(method, path, body, query)])
         except TimeoutError:
             raise CollaError(
-                "timeout", "colla did not answer in time.", "Look at its log with `colla log`."
+                "timeout", "colla did not answer in time.", "Look at its log with `colla node logs`."
             ) from None
         return decode_public(raw, kind)
 
@@ -286,6 +286,14 @@ class Client:
         """Stop all replicas; the service goes on existing."""
         return await self._call("POST", f"services/{_quoted(name)}/deactivate", types.WrittenAnswer)
 
+    async def restart(self, name: str) -> types.WrittenAnswer:
+        """Replace the replicas one by one without changing the service.
+
+        Raises:
+            CollaError: `not_found`, or `not_owner` if this member may not change the service.
+        """
+        return await self._call("POST", f"services/{_quoted(name)}/restart", types.WrittenAnswer)
+
     async def scale(self, name: str, replicas: int) -> types.WrittenAnswer:
         """Ask for another number of replicas."""
         return await self._call(
@@ -434,6 +442,16 @@ class Client:
     async def data(self, name: str) -> types.DataReport:
         """Where its data are, its history and branches. Raises `CollaError` (`not_found`, `no_volume`)."""
         return await self._call("GET", f"services/{_quoted(name)}/volume", types.DataReport)
+
+    async def create_snapshot(self, name: str) -> types.SnapshotCreatedResponse:
+        """Create a snapshot of the service's volume. A large snapshot is completed in the background.
+
+        Raises:
+            CollaError: `not_found`, `no_volume`, `not_allowed`, `busy`, or `unreachable` if no online node
+                has the volume.
+        """
+        path = f"services/{_quoted(name)}/snapshots"
+        return await self._call("POST", path, types.SnapshotCreatedResponse)
 
     async def restore_data(self, name: str, state: str) -> types.RestoredAnswer:
         """Let it go on from that cut or branch. Raises `CollaError` (`not_found`, `not_allowed`, `no_primary`…)."""

@@ -19,7 +19,7 @@ SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
 PID_NAME = "node.pid"
 STOPPING = "stopping: "
-"""What a node says in its log behind this, `colla down` and `colla leave` pass on."""
+"""What a node says in its log behind this, `colla down` and `colla group leave` pass on."""
 LEFT_FOLDER = "left"
 
 

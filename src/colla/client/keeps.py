@@ -51,7 +51,9 @@ class KeepsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def how_to_keep(folder: str) -> str:
     """The option, and the line of colla.toml, that keep this folder."""
-    return f'Deploy it with --keep {shlex.quote(folder)} or begin colla.toml with: volume.paths = "{folder}"'
+    return (
+        f'Deploy it with --volume {shlex.quote(folder)} or begin colla.toml with: volume.paths = "{folder}"'
+    )
 
 
 def overruled(
@@ -71,15 +73,15 @@ def keeps_of(settings: KeepsSettings, environment: str, deployed: Path) -> Keeps
     """What a service of that kind, from that folder, keeps then. Raises `CollaError("bad_volume")`."""
     if environment in ("static", "wasm"):
         what = "A web site of files" if environment == "static" else "A WebAssembly module"
-        raise CollaError("bad_volume", f"{what} writes no files.", "Leave --keep and [volume] out.")
+        raise CollaError("bad_volume", f"{what} writes no files.", "Leave --volume and [volume] out.")
     if settings.writes not in ("", *WRITES):
         hint = "Say `consistent` (nothing confirmed is ever lost) or `available` (goes on when cut off)."
         raise CollaError("bad_volume", f"{settings.writes!r} is no way to write.", hint)
     if settings.writes and not settings.folders:
-        raise CollaError("bad_volume", "--writes is about what a service keeps.", "Add --keep FOLDER.")
+        raise CollaError("bad_volume", "--consistency is about what a service keeps.", "Add --volume FOLDER.")
     for folder in settings.folders:
         if not folder.startswith("/") and (deployed / folder).is_file():
-            hint = f"Keep the folder that it lies in: --keep {PurePosixPath(folder).parent}"
+            hint = f"Keep the folder that it lies in: --volume {PurePosixPath(folder).parent}"
             raise CollaError("bad_volume", f"{folder} is a file; folders are kept.", hint)
     max_size_bytes = USUAL.bytes_max if settings.bytes_max is None else parse_size(str(settings.bytes_max))
     if not max_size_bytes:

@@ -70,7 +70,7 @@ def _shown_by(head: bytes, name: str, node: str, foreign: bool) -> tuple[str, st
     if made_for:
         return (
             f"{name} is made for {made_for}, and {node} has another kind of processor or system.",
-            f"Build or fetch it for what `uname -sm` says on {node}, or name other computers with --runs-on.",
+            f"Build or fetch it for what `uname -sm` says on {node}, or name other computers with --allow.",
         )
     if b"\0" not in head and not head.startswith(b"#!"):
         return f"{name} does not say what runs it.", "Give it a first line such as: #!/bin/sh"

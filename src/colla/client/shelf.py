@@ -165,7 +165,7 @@ def find_app(apps: Sequence[App], name: str) -> App:
     hint = (
         f"Did you mean {' or '.join(alike)}?"
         if alike
-        else "`colla apps` lists what is there; `colla apps add` adds a catalogue."
+        else "`colla app ls` lists what is there; `colla app catalog add` adds a catalogue."
     )
     raise CollaError("not_found", f"There is no app {name} on the shelf.", hint)
 
@@ -202,7 +202,7 @@ class Shelf:
         others = [one for one in self.catalogues() if one.source != _whole(source)]
         if len(others) >= CATALOGUES_MAX:
             raise CollaError(
-                "bad_catalog", "The shelf is full.", "Take a catalogue off: `colla apps remove`."
+                "bad_catalog", "The shelf is full.", "Take a catalogue off: `colla app catalog rm`."
             )
         catalogue, taken = read_catalogue(source), {app.name for one in others for app in one.apps}
         own = tuple(app for app in catalogue.apps if app.name not in taken)

@@ -428,7 +428,7 @@ class SeatReport(msgspec.Struct, frozen=True):
 
 
 class CutReport(msgspec.Struct, frozen=True):
-    """A state in the history: made `hourly`, or before an `update`, a `restore` or an `import` (a restore that changed secrets).
+    """A state in the history: made `hourly`, on request (`manual`), or before an `update`, a `restore` or an `import` (a restore that changed secrets).
 
     In `writes_since`, writes that were copied together count as one.
     """
@@ -439,6 +439,13 @@ class CutReport(msgspec.Struct, frozen=True):
     version: int
     size_bytes: int
     writes_since: int
+
+
+class SnapshotCreatedResponse(msgspec.Struct, frozen=True):
+    """The result of creating a snapshot. `snapshot` is its ID, or empty while it is still being stored."""
+
+    service: str
+    snapshot: str
 
 
 class BranchReport(msgspec.Struct, frozen=True):

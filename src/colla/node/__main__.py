@@ -46,7 +46,7 @@ def main() -> int:
         ended = _said_of(error, folder)
     except Exception as error:
         log.exception("a fault of colla ended the node")
-        ended = CollaError("fault", _fault_text(error), "`colla log` tells where.")
+        ended = CollaError("fault", _fault_text(error), "`colla node logs` tells where.")
     if options.json:
         said = msgspec.json.encode(ApiError(ended.code, ended.message, ended.hint)).decode()
     else:

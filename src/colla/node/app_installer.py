@@ -1,4 +1,4 @@
-"""Apps of the shelf and dropped Compose files, installed for the group's page as `colla apps install` would.
+"""Apps of the shelf and dropped Compose files, installed for the group's page as `colla app install` would.
 
 Invariants: catalogues come by their address, never by a path of this computer; the page is shown the passwords that were generated for it
 just now, and no others.
@@ -71,7 +71,7 @@ class Installing:
                     raise CollaError(
                         "bad_request",
                         "That is no address.",
-                        "It begins with https://. `colla apps add` takes files too.",
+                        "It begins with https://. `colla app catalog add` takes files too.",
                     )
                 await asyncio.to_thread(self._shelf.add, source)
                 return types.Done()

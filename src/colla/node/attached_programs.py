@@ -75,7 +75,7 @@ class AttachedPrograms:
         attached, gives = self._settings.now.programs, self._settings.now.contribution
         programs = tuple(program for program in attached if program.kind != kind)
         if len(programs) == len(attached):
-            hint = "`colla environment list` shows them; `colla contribute --environments` says which of them run."
+            hint = "`colla environment ls` shows them; `colla node contribute --environments` says which of them run."
             raise CollaError("not_found", f"No environment {kind!r} was attached to this computer.", hint)
         environments = tuple(each for each in gives.environments if each != kind)
         await self._contribute(msgspec.structs.replace(gives, environments=environments))
@@ -122,7 +122,7 @@ class AttachedPrograms:
             )
         programs = self._settings.now.programs
         if any(program.kind == kind for program in programs):
-            hint = f"Remove it first: colla environment remove {kind}"
+            hint = f"Remove it first: colla environment rm {kind}"
             raise CollaError("kind_taken", f"An environment {kind} is attached already.", hint)
         if len(programs) >= PROGRAMS_MAX:
             raise CollaError(

@@ -181,7 +181,7 @@ class Keys:
         for name in names:
             if name not in by_name:
                 raise CollaError(
-                    "unknown_member", f"There is no member called {name!r}.", "`colla members` lists them."
+                    "unknown_member", f"There is no member called {name!r}.", "`colla member ls` lists them."
                 )
         return tuple(sorted({me: None, **{by_name[name]: None for name in names}}))
 
@@ -383,7 +383,9 @@ class Files:
         version = self.version(name, object_id)
         key = self._content_key(name, version)
         if _named(version).folder:
-            raise CollaError("not_a_file", f"{name!r} is a folder.", "Get it into a folder: `colla get`.")
+            raise CollaError(
+                "not_a_file", f"{name!r} is a folder.", "Get it into a folder: `colla object get`."
+            )
         with self._objects.pinned(version.object):
             await self._bring(version, Transfer("", "get", name, FETCHING))
             pieces = (
@@ -550,7 +552,7 @@ def no_room(placed: ObjectPlaced) -> CollaError:
     return CollaError(
         "no_capacity",
         f"Nobody in the group could keep it: {why}.",
-        "Let a computer give more of its disk: `colla contribute --disk`.",
+        "Let a computer give more of its disk: `colla node contribute --disk`.",
     )
 
 

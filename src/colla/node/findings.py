@@ -30,7 +30,7 @@ DISK_FULL = DoctorLine(
     "problem",
     "disk",
     f"{full_disk().message} colla only reads: it finds services, and changes and starts nothing.",
-    "Free some space: colla notices that by itself.",
+    "Free some space: colla node events that by itself.",
 )
 
 

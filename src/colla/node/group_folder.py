@@ -214,7 +214,7 @@ def add_founding(
                 "damaged",
                 f"{path} is damaged, and the database does not have what it said.",
                 "Restore it from a backup. Where the group has other computers: put it and group.db away, start, and "
-                "`colla connect` to one of them.",
+                "`colla node connect` to one of them.",
             )
         replace_file(path, msgspec.msgpack.encode(records))
         notify(

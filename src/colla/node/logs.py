@@ -1,6 +1,6 @@
 """What a node tells people: its log (a file in the group's folder that turns over, and stderr for who watches), and notices.
 
-A notice goes to the log, and to whoever follows it through the API (the demo, `colla notices`).
+A notice goes to the log, and to whoever follows it through the API (the demo, `colla node events`).
 """
 
 from __future__ import annotations

@@ -378,7 +378,7 @@ class Node:
         contribution = self._with_ids(contribution)
         for name in contribution.mere_names:
             if name not in self.settings.now.contribution.mere_names:
-                hint = "`colla members` lists them; name others when they have joined."
+                hint = "`colla member ls` lists them; name others when they have joined."
                 raise CollaError("bad_contribution", f"There is no member called {name!r}.", hint)
         check_contribution(contribution)
         self.programs.check_given(contribution)
@@ -402,7 +402,7 @@ class Node:
                 if self._with_ids(gives) != gives:
                     await self.contribute(gives)
                 elif waited_s >= NAMES_WAIT_S:
-                    hint = "Say anew whom you mean: `colla contribute --for`, `--not-for`."
+                    hint = "Say anew whom you mean: `colla node contribute --allow-member`, `--deny-member`."
                     raise CollaError("bad_contribution", "Nobody is called so.", hint)
             except CollaError as error:
                 text = f"The settings name {', '.join(gives.mere_names)}. {error}"

@@ -185,9 +185,7 @@ class ReplicaQuestions:
             if where in ("", self._core().node_name(node)):
                 return node
         what = f"on {where}" if where else "anywhere"
-        raise CollaError(
-            "not_running", f"No replica of it runs {what}.", "`colla locate` says where they run."
-        )
+        raise CollaError("not_running", f"No replica of it runs {what}.", "`colla ps` says where they run.")
 
     def _nodes(self, service: ServiceId) -> list[NodeId]:
         """Where replicas of it run, this computer first."""

@@ -15,7 +15,7 @@ export function AnswerLine({ look }) {
   }, look)
   return html`<${Card} title=${words.title} id="answer">
     <form onSubmit=${event => { event.preventDefault(); dial(event.target) }}>
-      <label>${words.label}<input name="line" required autocomplete="off" placeholder="colla connect …" /></label>
+      <label>${words.label}<input name="line" required autocomplete="off" placeholder="colla node connect …" /></label>
       <button disabled=${busy}>${words.connect}</button>
     </form>
     <${Failure} error=${error} />

@@ -148,7 +148,7 @@ export const texts = {
     takeOverSure: (computer, when, away) => `${computer} has what was written until ${when}. Whatever ${list(away)} saved later will be missing, and is put aside if it comes back. Go on?`,
     history: 'History',
     kept: 'While people write, a state is kept for every hour of a day, every day of a week, and each of four weeks.',
-    occasions: { hourly: 'hourly', update: 'before an update', restore: 'before going back', import: 'before going back, with its passwords' },
+    occasions: { hourly: 'hourly', manual: 'manual', update: 'before an update', restore: 'before going back', import: 'before going back, with its passwords' },
     older: 'Show older ones',
     open: 'Look into it',
     opened: 'It runs beside the real one. Remove it when you are done.',

@@ -1125,7 +1125,7 @@ class Contribute(Fault, frozen=True, kw_only=True):
 
 
 class Leave(MemberAct, frozen=True, kw_only=True):
-    """The computer leaves as `colla leave` lets it: it drains for `drain_s`, says goodbye, and its files are deleted."""
+    """The computer leaves as `colla group leave` lets it: it drains for `drain_s`, says goodbye, and its files are deleted."""
 
     drain_s: Annotated[float, Meta(ge=0.0, le=3600.0)] = 5.0
 

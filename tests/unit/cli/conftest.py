@@ -174,11 +174,11 @@ def make_node() -> Callable[[Path], FakeNode]:
 def colla(home: Path) -> Callable[..., Result]:
     """Run the command line: `colla("deploy", path)`; `terminal=True` makes it believe in a person."""
 
-    def run(*words: object, terminal: bool = False, **options: Any) -> Result:
+    def run(*words: object, terminal: bool = False, columns: int = 200, **options: Any) -> Result:
         env = {
             "COLLA_HOME": str(home),
             "FORCE_COLOR": "1" if terminal else None,
-            "COLUMNS": "200",
+            "COLUMNS": str(columns),
             "TERM": "xterm",
         }
         return CliRunner().invoke(app, [str(word) for word in words], env=env, **options)

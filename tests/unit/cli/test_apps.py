@@ -1,4 +1,4 @@
-"""`colla apps`: catalogues come and go, and each app says what it needs before anything is fetched."""
+"""`colla app`: catalogues come and go, and each app says what it needs before anything is fetched."""
 
 from __future__ import annotations
 
@@ -37,25 +37,26 @@ def catalogue(tmp_path: Path) -> Path:
 
 
 def test_a_catalogue_is_added_read_anew_and_removed(colla: Any, catalogue: Path) -> None:
-    assert "colla apps add" in colla("apps").stderr
-    assert "3 apps on the shelf from there; 1 can run" in colla("apps", "add", catalogue).stdout
-    assert colla("apps", "pad").stdout == "pad\t512 MiB, 1 answer\t1 volume\tNice.\n"
+    assert "colla app catalog add" in colla("app", "ls").stderr
+    assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", "add", catalogue).stdout
+    assert colla("app", "ls", "pad").stdout == "pad\t512 MiB, 1 setting\t1 volume\tNice.\n"
     assert (
-        "keeps\tpads\ngenerates\tSERVICE_PASSWORD_PAD\nasks for\tTAG" in colla("apps", "show", "pad").stdout
+        "volumes\tpads\ngenerated secrets\tSERVICE_PASSWORD_PAD\nrequired setting\tTAG"
+        in colla("app", "inspect", "pad").stdout
     )
-    assert colla("apps", "show", "thief").stdout.count("refused") == 2
-    assert "Did you mean greedy?" in colla("apps", "show", "gredy").stderr
+    assert colla("app", "inspect", "thief").stdout.count("unsupported\t") == 2
+    assert "Did you mean greedy?" in colla("app", "inspect", "gredy").stderr
     rival = write(catalogue.with_name("a.json"), {"pad": "image: rival"})
-    assert "0 apps" in colla("apps", "add", rival).stdout
+    assert "0 apps" in colla("app", "catalog", "add", rival).stdout
     write(catalogue, APPS | {"new": "image: new"})
-    assert "4 apps" in colla("apps", "update").stdout
-    assert colla("apps", "remove", catalogue).exit_code == 0 and colla("apps").exit_code == 4
-    assert "is no catalogue" in colla("apps", "add", __file__).stderr
+    assert "4 apps" in colla("app", "catalog", "update").stdout
+    assert colla("app", "catalog", "rm", catalogue).exit_code == 0 and colla("app", "ls").exit_code == 4
+    assert "is no catalogue" in colla("app", "catalog", "add", __file__).stderr
 
 
 def test_refusals_are_one_readable_list(colla: Any, node: Any, catalogue: Path) -> None:
     node.answer("GET services", ())
-    result = colla("apps", "install", "greedy", "--from", catalogue)
+    result = colla("app", "install", "greedy", "--from", catalogue)
     lines = [line.strip().partition(":")[0] for line in result.stderr.splitlines()]
     assert result.exit_code == 1 and lines[1:3] == ["- app.network_mode", "- app.privileged"]
 
@@ -69,6 +70,6 @@ def test_what_must_be_chosen_is_asked_for(
     node.answer("GET services", ())
     node.answer("POST placement-check", {})
     monkeypatch.setattr(engine, "pull_image", pull)
-    assert "--env TAG=" in colla("apps", "install", "pad", "--from", catalogue).stderr
+    assert "--env TAG=" in colla("app", "install", "pad", "--from", catalogue).stderr
     monkeypatch.setattr(Output, "can_ask", True)
-    assert "No pad:7 here." in colla("apps", "install", "pad", "--from", catalogue, input="\n7\n").stderr
+    assert "No pad:7 here." in colla("app", "install", "pad", "--from", catalogue, input="\n7\n").stderr

@@ -52,18 +52,18 @@ def test_files_are_written_and_removed(
     unit = tmp_path / ".config/systemd/user/colla-club.service"
     link = tmp_path / ".config/systemd/user/default.target.wants/colla-club.service"
     for _ in range(2):
-        assert colla("autostart").exit_code == 0
+        assert colla("node", "autostart").exit_code == 0
     assert str(home) in unit.read_text() and link.resolve() == unit
-    assert colla("autostart", "--remove").exit_code == 0
+    assert colla("node", "autostart", "--remove").exit_code == 0
     assert not unit.exists() and not link.is_symlink()
-    assert colla("autostart", "--remove").exit_code == 0
+    assert colla("node", "autostart", "--remove").exit_code == 0
 
 
 def test_on_another_system_the_command_says_so(
     colla: Callable[..., Result], home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.platform", "win32")
-    result = colla("autostart")
+    result = colla("node", "autostart")
     assert result.exit_code == 1 and "-m colla up" in result.stderr
 
 
@@ -75,14 +75,14 @@ def test_in_several_groups_all_start_unless_one_is_named(
     (home / "choir").mkdir()
     (home / "choir" / "settings.toml").write_text("")
     units = tmp_path / ".config/systemd/user"
-    assert colla("autostart", "--group", "choir").exit_code == 0
+    assert colla("node", "autostart", "--group", "choir").exit_code == 0
     assert [path.name for path in units.glob("*.service")] == ["colla-choir.service"]
-    assert colla("autostart").exit_code == 0
+    assert colla("node", "autostart").exit_code == 0
     assert sorted(path.name for path in units.glob("*.service")) == [
         "colla-choir.service",
         "colla-club.service",
     ]
-    assert colla("autostart", "--remove").exit_code == 0
+    assert colla("node", "autostart", "--remove").exit_code == 0
     assert not list(units.glob("*.service"))
 
 

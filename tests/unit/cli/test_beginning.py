@@ -8,20 +8,20 @@ from pathlib import Path
 
 import typer
 
-from colla.cli.app import MODULES, program
+from colla.cli.app import ALIASES, COMMANDS, program
 
 
-def names(app: typer.Typer) -> list[str]:
-    return [str(one.name) for one in app.registered_commands] + [
-        str(one.name) for one in app.registered_groups
+def command_paths(app: typer.Typer) -> list[str]:
+    nested = [
+        f"{one.name} {path}" for one in app.registered_groups for path in command_paths(one.typer_instance)
     ]
+    return [str(one.name) for one in app.registered_commands] + nested
 
 
-def test_every_command_is_found_without_the_others() -> None:
-    known = {word for words in MODULES.values() for word in words.split()}
-    assert set(names(program("mistyped"))) == known
-    for word in known:
-        assert names(program(word)) == [word]
+def test_each_command_is_loaded_without_the_others() -> None:
+    assert sorted(command_paths(program("mistyped"))) == sorted([*COMMANDS, *ALIASES])
+    for path in (*COMMANDS, *ALIASES):
+        assert command_paths(program(*path.split(), "argument")) == [path]
 
 
 def test_status_in_a_pipe_imports_neither_rich_nor_other_commands(home: Path) -> None:
@@ -30,5 +30,6 @@ def test_status_in_a_pipe_imports_neither_rich_nor_other_commands(home: Path) ->
     done = subprocess.run(line, env={}, capture_output=True, text=True, check=False)
     imported = set(done.stdout.split())
     assert done.returncode == 3, done.stderr
-    assert [name for name in MODULES if f"colla.cli.{name}" in imported] == ["members"]
+    modules = {target.partition(".")[0] for target in COMMANDS.values()}
+    assert {name for name in modules if f"colla.cli.{name}" in imported} == {"nodes"}
     assert not imported & {"rich", "aiohttp", "psutil", "colla.core"}

@@ -44,7 +44,7 @@ def test_deploy_waits_for_all_replicas(colla: Colla, prepared: Any, samples: Any
     )
     result = colla("deploy", site, "--name", "blog", "--env", "A=1", "--public", "--domain", "x.org")
     assert result.exit_code == 0 and result.stdout == "http://blog.localhost:8642/\n"
-    assert "3 copies answer after" in result.stderr and "on aa, bb, cc" in result.stderr
+    assert "3 replicas ready after" in result.stderr and "on aa, bb, cc" in result.stderr
     assert [body["path"] for body in prepared.bodies("POST objects")] == [str(site)]
     (body,) = prepared.bodies("POST services")
     assert (
@@ -87,7 +87,7 @@ def test_fewer_replicas_than_wanted_are_told(
     monkeypatch.setattr(command, "SETTLED_S", 0.0)
     prepared.answer("GET services/blog", NOT_FOUND, samples.service("blog", "aa"))
     result = colla("deploy", site, "--name", "blog")
-    assert result.exit_code == 0 and "1 of 3 copies of blog answer" in result.stderr
+    assert result.exit_code == 0 and "1 of 3 replicas of blog are ready" in result.stderr
 
 
 def test_no_replica_at_all_is_too_late(colla: Colla, prepared: Any, samples: Any, site: Path) -> None:
@@ -120,13 +120,13 @@ def test_scale_activate_and_deactivate(colla: Colla, node: Any, samples: Any) ->
         node.answer(f"POST services/blog/{verb}", types.WrittenAnswer("11" * 16, "blog", 2))
     node.answer("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
     result = colla("scale", "blog", 3)
-    assert result.stdout == "blog shall have 3 copies; it runs on aa, bb, cc.\n"
+    assert result.stdout == "Scaled blog to 3 replicas. It runs on aa, bb, cc.\n"
     assert node.bodies("POST services/blog/scale") == [{"replicas": 3}]
-    assert "blog is active" in colla("activate", "blog").stdout
+    assert "Activated blog" in colla("activate", "blog").stdout
     assert json.loads(colla("deactivate", "blog", "--json").stdout)["name"] == "blog"
 
 
-@pytest.mark.parametrize(("words", "code"), [(("eliminate", "blog"), 1), (("rm", "blog", "--yes"), 0)])
+@pytest.mark.parametrize(("words", "code"), [(("rm", "blog"), 1), (("rm", "blog", "--yes"), 0)])
 def test_elimination_is_confirmed(
     colla: Colla, node: Any, samples: Any, words: tuple[str, ...], code: int
 ) -> None:
@@ -138,9 +138,9 @@ def test_elimination_is_confirmed(
 
 def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
     node.answer("POST invites", types.InviteAnswer("colla1abc", "club", 2e9, 1))
-    result = colla("invite", "--expires", "12h", "--my-computer")
+    result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
-    assert "checkout" in install and join == "echo colla1abc | colla join"
+    assert "source code" in install and join == "echo colla1abc | colla join"
     (asked,) = node.bodies("POST invites")
     assert (asked["own_node"], asked["expiry_s"], asked["role"], asked["uses"]) == (
         True,
@@ -148,7 +148,7 @@ def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
         "member",
         1,
     )
-    colla("invite", "--role", "guest", "--uses", "20", "--for", "ben")
+    colla("invite", "--role", "guest", "--uses", "20", "--member", "ben")
     asked = node.bodies("POST invites")[-1]
     assert (asked["role"], asked["uses"], asked["member"]) == ("guest", 20, "ben")
     picture = colla("invite", "--qr").stdout.splitlines()[2:]
@@ -162,14 +162,23 @@ def test_an_invitation_is_two_lines(colla: Colla, node: Any) -> None:
 def test_contribute_shows_and_changes(colla: Colla, node: Any, samples: Any) -> None:
     for_ana = msgspec.structs.replace(GIVES_NOTHING, members=("ab" * 32,))
     node.answer("POST contribute", types.ContributeAnswer(for_ana, 2))
-    assert "agents\tuser" in colla("contribute").stdout
+    assert "agents\tuser" in colla("node", "contribute").stdout
     assert not node.bodies("POST contribute")
     node.answer("GET members", (types.MemberReport("ab" * 32, "ana", "member", (), True),))
     result = colla(
-        "contribute", "--cpus", "0.5", "--for", "ana", "--for", "nobody\x1b[31m", "--label", "site=home"
+        "node",
+        "contribute",
+        "--cpus",
+        "0.5",
+        "--allow-member",
+        "ana",
+        "--allow-member",
+        "nobody\x1b[31m",
+        "--label",
+        "site=home",
     )
-    assert result.exit_code == 0 and "2 copies run here now" in result.stderr
-    assert "runs services of\tana" in result.stdout
+    assert result.exit_code == 0 and "This node runs 2 replicas" in result.stderr
+    assert "allowed members\tana" in result.stdout
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]
     assert (sent["cpus"], sent["allowed_members"], sent["labels"]) == (
@@ -184,22 +193,22 @@ def test_drain_waits_until_the_computer_is_empty(colla: Colla, node: Any, sample
     node.answer("POST contribute", types.ContributeAnswer(GIVES_NOTHING, 2))
     node.answer("GET node", full, full, samples.node)
     node.answer("GET nodes", samples.computers)
-    assert "empty" in colla("drain").stdout
+    assert "drained" in colla("node", "drain").stdout
     assert node.bodies("POST contribute")[0]["contribution"]["draining"] is True
     node.answer("GET node", full)
-    result = colla("drain", "--timeout", "0")
-    assert result.exit_code == 5 and "2 copies could not move" in result.stderr
+    result = colla("node", "drain", "--timeout", "0")
+    assert result.exit_code == 5 and "2 replicas did not move" in result.stderr
     alone = tuple(msgspec.structs.replace(each, phase="offline") for each in samples.computers if not each.me)
     node.answer("GET nodes", alone)
-    result = colla("drain")
-    assert result.exit_code == 1 and "2 copies cannot move" in result.stderr
-    assert colla("drain", "--undo").exit_code == 0
+    result = colla("node", "drain")
+    assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
+    assert colla("node", "drain", "--undo").exit_code == 0
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 
 
 def test_pause_and_resume(colla: Colla, node: Any) -> None:
     node.answer("POST contribute", types.ContributeAnswer(GIVES_NOTHING, 0))
-    assert colla("pause").exit_code == 0 and colla("resume").exit_code == 0
+    assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
     paused = [body["contribution"]["paused"] for body in node.bodies("POST contribute")]
     assert paused == [True, False]
 
@@ -224,20 +233,20 @@ def test_down_waits_until_the_process_is_gone(colla: Colla, node: Any, samples: 
 def test_down_kills_a_node_that_does_not_stop(
     colla: Colla, node: Any, samples: Any, process: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("colla.cli.computer.STOP_TIMEOUT_S", 0.3)
-    monkeypatch.setattr("colla.cli.computer.KILL_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("colla.cli.local_node.STOP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("colla.cli.local_node.KILL_TIMEOUT_S", 60.0)
     (node.folder / "node.pid").write_text(str(process.pid))
     node.answer("GET node", msgspec.structs.replace(samples.node, pid=process.pid))
     node.answer("POST shutdown", {})
     result = colla("down")
-    assert result.exit_code == 0 and "is killed" in result.stderr
+    assert result.exit_code == 0 and "will be killed" in result.stderr
     assert process.wait() == -9
 
 
 def test_leaving_is_confirmed_and_puts_the_folder_aside(colla: Colla, node: Any, home: Path) -> None:
     node.answer("POST leave", {})
-    assert colla("leave").exit_code == 1 and not node.bodies("POST leave")
-    result = colla("leave", "--yes")
+    assert colla("group", "leave").exit_code == 1 and not node.bodies("POST leave")
+    result = colla("group", "leave", "--yes")
     assert result.exit_code == 0 and node.bodies("POST leave")
     (aside,) = (home / "left").iterdir()
     assert str(aside) in result.stdout and (aside / "settings.toml").exists()
@@ -246,14 +255,14 @@ def test_leaving_is_confirmed_and_puts_the_folder_aside(colla: Colla, node: Any,
 
 def test_leaving_at_once_and_for_good(colla: Colla, node: Any, home: Path) -> None:
     node.answer("POST leave", {})
-    assert colla("leave", "--yes", "--now", "--delete", "--anyway").exit_code == 0
+    assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
     assert node.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]
     assert not (home / "club").exists() and not (home / "left").exists()
 
 
 def test_connect(colla: Colla, node: Any) -> None:
     node.answer("POST connect", {})
-    assert "1 other computer" in colla("connect", "[2001:db8::1]:4242").stdout
+    assert "1 other node" in colla("node", "connect", "[2001:db8::1]:4242").stdout
     assert node.bodies("POST connect") == [{"address": "[2001:db8::1]:4242"}]
     for address in ("nowhere", "a:", ":1", "a:70000"):
-        assert colla("connect", address).exit_code == 2
+        assert colla("node", "connect", address).exit_code == 2

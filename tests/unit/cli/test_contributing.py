@@ -62,9 +62,10 @@ def test_agents_bring_what_they_need() -> None:
         (Gives(unsandboxed=True), "unsandboxed", True),
         (Gives(own_only=True), "own_only", True),
         (Gives(members=["ana", "ben"]), "members", ("ana", "ben")),
-        (Gives(members=["everybody"]), "members", ()),
+        (Gives(members=["any"]), "members", ()),
         (Gives(replicas_max=2), "replicas_max", 2),
         (Gives(gateway="0.0.0.0:8080"), "gateway", "0.0.0.0:8080"),
+        (Gives(gateway="lan:8642"), "gateway", "home:8642"),
         (Gives(gateway="none"), "gateway", ""),
         (Gives(relay="http://203.0.113.7:3340"), "relay", "http://203.0.113.7:3340"),
         (Gives(relay="none"), "relay", ""),
@@ -132,6 +133,6 @@ def test_a_contribution_is_described() -> None:
     words = dict(
         describe(msgspec.structs.replace(reasonable(BIG), own_only=True, draining=True, unsandboxed=True))
     )
-    assert words["runs services of"] == "my own services" and words["now"] == "draining"
+    assert words["allowed members"] == "only you" and words["status"] == "draining"
     assert "dangerous" in words["unsandboxed"]
     assert dict(describe(GIVES_NOTHING))["environments"] == "–"

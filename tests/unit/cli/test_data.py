@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from colla.cli.data import chosen, parse_moment
+from colla.cli.snapshots import chosen, parse_moment
 from colla.client.types import CutReport, DataReport
 from colla.model.errors import CollaError
 
@@ -37,6 +37,10 @@ def test_the_cut_is_the_last_until_then_and_never_a_later_one() -> None:
     assert {chosen(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
         "cut-14"
     }
-    for wrong, why in (("2027-02-01 13:59", "begins"), ("14", "no cut"), ("25:00", "no cut")):
+    for wrong, why in (
+        ("2027-02-01 13:59", "oldest snapshot"),
+        ("14", "neither a snapshot"),
+        ("25:00", "neither a snapshot"),
+    ):
         with pytest.raises(CollaError, match=why):
             chosen(report, wrong)

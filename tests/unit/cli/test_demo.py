@@ -228,7 +228,7 @@ async def test_commands_run_on_a_computer(tmp_path: Path) -> None:
     computer = Computer(tmp_path, "nas", "ana")
     await computer.switch_on()
     try:
-        await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--computer", "nas")
+        await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
         assert computer.folder == tmp_path / "nas" / "choir"
         with pytest.raises(CollaError, match=r"`colla status` on nas failed \(3\)") as raised:
             await computer.colla("status")
@@ -241,9 +241,9 @@ async def test_commands_run_on_a_computer(tmp_path: Path) -> None:
 async def test_a_command_cut_off_by_unplugging_ends(tmp_path: Path) -> None:
     computer = Computer(tmp_path, "nas", "ana")
     await computer.switch_on()
-    await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--computer", "nas")
+    await computer.colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
     (computer.folder / "node.log").write_text("here\n")
-    following = asyncio.create_task(computer.colla("log", "-f"))
+    following = asyncio.create_task(computer.colla("node", "logs", "-f"))
     await asyncio.sleep(0)  # Lets the command be ordered before the plug is pulled.
     await computer.unplug()
     # Either the command was killed before its computer was, or nobody was left to tell.

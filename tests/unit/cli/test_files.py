@@ -32,12 +32,12 @@ def photo(tmp_path: Path) -> Path:
 
 def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo: Path) -> None:
     node.answer("POST objects", PUT)
-    result = colla("put", str(photo), "albums/2026")
-    assert (result.exit_code, result.stdout) == (0, "albums/2026: 2.86 MiB in 12 files, on 3 computers\n")
-    colla("put", str(photo))
-    colla("put", str(photo), "albums/")
-    colla("object", "put", str(photo), "--for", "ben", "--for", "carla", "--replace")
-    colla("put", str(photo), "--seal")
+    result = colla("object", "put", str(photo), "albums/2026")
+    assert (result.exit_code, result.stdout) == (0, "albums/2026: 2.86 MiB in 12 files, on 3 nodes\n")
+    colla("object", "put", str(photo))
+    colla("object", "put", str(photo), "albums/")
+    colla("object", "put", str(photo), "--recipient", "ben", "--recipient", "carla", "--replace")
+    colla("object", "put", str(photo), "--encrypt")
     bodies = node.bodies("POST objects")
     assert [body["name"] for body in bodies] == [
         "albums/2026",
@@ -54,15 +54,15 @@ def test_put_names_the_file_and_says_where_it_is(colla: Colla, node: Any, photo:
 
 def test_too_few_copies_are_told(colla: Colla, node: Any, photo: Path) -> None:
     node.answer("POST objects", types.PutAnswer(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
-    result = colla("put", str(photo))
-    assert "on 1 computer" in result.stdout
-    assert "only 1 of 3 copies: the disk is full" in result.stderr
+    result = colla("object", "put", str(photo))
+    assert "on 1 node" in result.stdout
+    assert "Only 1 of 3 copies are stored: the disk is full" in result.stderr
     node.answer("POST objects", types.PutAnswer(ID, 5, 1, 1, (), "x", 1, 1))
-    assert "if this one is off" in colla("put", str(photo)).stderr
+    assert "while this node is offline" in colla("object", "put", str(photo)).stderr
 
 
 def test_what_is_not_there_is_not_put(colla: Colla, node: Any, tmp_path: Path) -> None:
-    result = colla("put", str(tmp_path / "missing"))
+    result = colla("object", "put", str(tmp_path / "missing"))
     assert result.exit_code == 4
     assert node.asked == []
 
@@ -73,9 +73,9 @@ def test_get_chooses_a_place(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there").mkdir()
     node.answer("POST objects/get", types.GetAnswer("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
-    assert colla("get", "a/lake.jpg").stdout == "lake.jpg: 4 B in 1 file, from ana\n"
-    colla("get", "a/lake.jpg", "there")
-    colla("get", "a/lake.jpg", "other.jpg", "--replace")
+    assert colla("object", "get", "a/lake.jpg").stdout == "lake.jpg: 4 B in 1 file, from ana\n"
+    colla("object", "get", "a/lake.jpg", "there")
+    colla("object", "get", "a/lake.jpg", "other.jpg", "--replace")
     targets = [body["target"] for body in node.bodies("POST objects/get")]
     assert targets == [str(tmp_path / place) for place in ("lake.jpg", "there/lake.jpg", "other.jpg")]
     assert [body["replace"] for body in node.bodies("POST objects/get")] == [False, False, True]
@@ -88,11 +88,11 @@ def test_get_of_a_version_takes_the_beginning_of_its_id(colla: Colla, node: Any)
     )
     node.answer("GET objects/versions", versions)
     node.answer("POST objects/get", types.GetAnswer("plan", ID, "", 4, 1, False, "ben", 1.0))
-    colla("get", "plan", "--version", "cdcd")
+    colla("object", "get", "plan", "--version", "cdcd")
     assert node.bodies("POST objects/get")[0]["object"] == "cd" * 32
-    result = colla("get", "plan", "--version", "ff")
+    result = colla("object", "get", "plan", "--version", "ff")
     assert result.exit_code == 4
-    assert "colla object show plan" in result.stderr
+    assert "colla object inspect plan" in result.stderr
 
 
 def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
@@ -104,12 +104,12 @@ def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
             listed("new", sealed=True),
         ),
     )
-    lines = [line.split("\t") for line in colla("ls").stdout.splitlines()]
+    lines = [line.split("\t") for line in colla("object", "ls").stdout.splitlines()]
     assert [line[0] for line in lines] == ["albums/2026/", "diary", "new"]
     assert lines[0][1:5] == ["ana", "2 KiB", "2", "3 of 3"]
-    assert [line[6] for line in lines] == ["2 conflicts", "sealed, not for you", "sealed"]
+    assert [line[6] for line in lines] == ["2 conflicts", "encrypted for others", "encrypted"]
     assert "COPIES" in colla("object", "ls", terminal=True).stdout
-    assert [json.loads(line)["name"] for line in colla("ls", "--json").stdout.splitlines()] == [
+    assert [json.loads(line)["name"] for line in colla("object", "ls", "--json").stdout.splitlines()] == [
         "albums/2026",
         "diary",
         "new",
@@ -118,9 +118,9 @@ def test_a_list_in_three_forms(colla: Colla, node: Any) -> None:
 
 def test_an_empty_list_says_what_to_do(colla: Colla, node: Any) -> None:
     node.answer("GET objects", ())
-    result = colla("ls")
+    result = colla("object", "ls")
     assert result.stdout == ""
-    assert "colla put" in result.stderr
+    assert "colla object put" in result.stderr
 
 
 def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node: Any) -> None:
@@ -131,17 +131,17 @@ def test_versions_tell_what_was_removed_and_how_conflicts_end(colla: Colla, node
             types.VersionReport("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
         ),
     )
-    result = colla("object", "show", "plan")
+    result = colla("object", "inspect", "plan")
     lines = [line.split("\t") for line in result.stdout.splitlines()]
     assert lines[0][:2] == ["removed", "current"]
-    assert lines[1][:6] == [ID[:10], "conflict", "ben", "vps", "2 KiB sealed", "3"]
-    assert "settles it" in result.stderr
+    assert lines[1][:6] == [ID[:10], "conflict", "ben", "vps", "2 KiB encrypted", "3"]
+    assert "resolve the conflict" in result.stderr
 
 
 def test_removing_asks_first(colla: Colla, node: Any) -> None:
     node.answer("DELETE objects", types.NamedAnswer("plan", 2))
-    assert "removed" in colla("object", "rm", "plan", "--yes").stdout
-    assert "2 computers" in colla("object", "rm", "plan", "--replace").stdout
+    assert "Removed plan" in colla("object", "rm", "plan", "--yes").stdout
+    assert "2 nodes" in colla("object", "rm", "plan", "--replace").stdout
 
 
 def test_sharing_and_checking(colla: Colla, node: Any) -> None:
@@ -152,8 +152,8 @@ def test_sharing_and_checking(colla: Colla, node: Any) -> None:
     node.answer(
         "POST objects/check", types.CheckAnswer(10, 5_000_000, 0), types.CheckAnswer(10, 5_000_000, 2)
     )
-    assert colla("object", "check").stdout == "10 pieces, 4.77 MiB: all as they should be\n"
-    assert "2 damaged; `colla doctor`" in colla("object", "check").stdout
+    assert colla("object", "check").stdout == "10 chunks, 4.77 MiB: no corruption found\n"
+    assert "2 corrupt. Run `colla doctor`" in colla("object", "check").stdout
 
 
 def test_rm_alone_still_eliminates_services(colla: Colla, node: Any, samples: Any) -> None:

@@ -28,7 +28,7 @@ def test_sizes_are_read(text: str, size: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "much", "-1", "1XB", "1 2"])
 def test_what_is_no_size_is_told(text: str) -> None:
-    with pytest.raises(ValueError, match="like 10GB"):
+    with pytest.raises(ValueError, match="such as 10GB"):
         output.parse_size(text)
 
 
@@ -41,7 +41,7 @@ def test_durations_are_read(text: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("text", ["", "soon", "-1d", "1 year"])
 def test_what_is_no_duration_is_told(text: str) -> None:
-    with pytest.raises(ValueError, match="like 30m"):
+    with pytest.raises(ValueError, match="such as 30m"):
         output.parse_duration(text)
 
 

@@ -17,27 +17,37 @@ CHANGED = types.ChangedAnswer(2)
 @pytest.mark.parametrize(
     ("words", "route", "body", "said"),
     [
-        (("member", "role", "ben", "guest"), "POST members/ben/role", {"role": "guest"}, "ben is guest now"),
-        (("member", "rename", "ben", "bo"), "POST members/ben/name", {"name": "bo"}, "called bo"),
-        (("node", "rename", "nas", "attic"), "POST nodes/nas/name", {"name": "attic"}, "called attic"),
-        (("node", "retire", "nas", "-y"), "DELETE nodes/nas", None, "nas does not belong"),
-        (("member", "remove", "ben", "-y"), "DELETE members/ben", None, "ben does not belong"),
-        (("revoke", "3fa85f64"), "DELETE invites/3fa85f64", None, "Nobody can join with it"),
-        (("rename", "blog", "diary"), "POST services/blog/name", {"name": "diary"}, "called diary"),
-        (("adopt", "blog"), "POST services/blog/owner", {"member": ""}, "blog is yours"),
         (
-            ("adopt", "blog", "--for", "cleo"),
+            ("member", "role", "ben", "guest"),
+            "POST members/ben/role",
+            {"role": "guest"},
+            "ben now has the role guest",
+        ),
+        (("member", "rename", "ben", "bo"), "POST members/ben/name", {"name": "bo"}, "ben to bo"),
+        (("node", "rename", "nas", "attic"), "POST nodes/nas/name", {"name": "attic"}, "nas to attic"),
+        (("node", "rm", "nas", "-y"), "DELETE nodes/nas", None, "Removed the node nas"),
+        (("member", "rm", "ben", "-y"), "DELETE members/ben", None, "Removed ben"),
+        (("invite", "revoke", "3fa85f64"), "DELETE invites/3fa85f64", None, "Revoked the invite"),
+        (
+            ("service", "rename", "blog", "diary"),
+            "POST services/blog/name",
+            {"name": "diary"},
+            "blog to diary",
+        ),
+        (("service", "transfer", "blog"), "POST services/blog/owner", {"member": ""}, "belongs to you"),
+        (
+            ("service", "transfer", "blog", "--to", "cleo"),
             "POST services/blog/owner",
             {"member": "cleo"},
-            "blog is cleo's",
+            "belongs to cleo",
         ),
         (
-            ("delegate", "blog", "cleo"),
+            ("service", "delegate", "blog", "cleo"),
             "POST services/blog/delegates",
             {"members": ["cleo"]},
-            "cleo may change",
+            "cleo may now change",
         ),
-        (("delegate", "blog"), "POST services/blog/delegates", {"members": []}, "Nobody else"),
+        (("service", "delegate", "blog"), "POST services/blog/delegates", {"members": []}, "no delegates"),
     ],
 )
 def test_changes_ask_once_and_say_what_is_so_now(
@@ -45,11 +55,11 @@ def test_changes_ask_once_and_say_what_is_so_now(
 ) -> None:
     node.answer(route, CHANGED)
     result = colla(*words)
-    assert result.exit_code == 0 and said in result.stdout and "2 computers" in result.stdout
+    assert result.exit_code == 0 and said in result.stdout and "2 nodes" in result.stdout
     assert node.bodies(route) == [body]
 
 
-@pytest.mark.parametrize("words", [("member", "remove", "ben"), ("node", "retire", "nas")])
+@pytest.mark.parametrize("words", [("member", "rm", "ben"), ("node", "rm", "nas")])
 def test_what_is_for_good_is_confirmed(colla: Colla, node: Any, words: tuple[str, ...]) -> None:
     before = len(node.asked)
     assert colla(*words).exit_code == 1
@@ -58,7 +68,7 @@ def test_what_is_for_good_is_confirmed(colla: Colla, node: Any, words: tuple[str
 
 def test_a_refusal_says_what_to_do(colla: Colla, node: Any) -> None:
     node.answer("DELETE members/ben", types.ApiError("not_allowed", "Only administrators can.", "Ask anna."))
-    result = colla("member", "remove", "ben", "--yes")
+    result = colla("member", "rm", "ben", "--yes")
     assert result.exit_code == 1 and "Ask anna." in result.stderr
 
 
@@ -69,13 +79,13 @@ def test_tickets_show_who_can_still_join(colla: Colla, node: Any) -> None:
 
     further = ticket("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
     node.answer("GET invites", (ticket("abcd", "open"), ticket("ef01", "revoked"), further))
-    rows = [line.split("\t") for line in colla("tickets").stdout.splitlines()]
+    rows = [line.split("\t") for line in colla("invite", "ls").stdout.splitlines()]
     assert [(row[0], row[1], row[2], row[3]) for row in rows] == [
         ("abcdabcdab", "open", "guest", "1/3 phone"),
-        ("cdefcdefcd", "open", "computers of ben", "0/1"),
+        ("cdefcdefcd", "open", "nodes of ben", "0/1"),
     ]
     assert [row[5] for row in rows] == ["anna (you)", "anna"]
-    assert len(colla("tickets", "--all").stdout.splitlines()) == 3
+    assert len(colla("invite", "ls", "--all").stdout.splitlines()) == 3
 
 
 def test_former_members_are_told_with_the_reason(colla: Colla, node: Any) -> None:
@@ -84,5 +94,5 @@ def test_former_members_are_told_with_the_reason(colla: Colla, node: Any) -> Non
     )
     node.answer("GET members", ())
     node.answer("GET members/former", (gone,))
-    (row,) = colla("members", "--former").stdout.splitlines()
+    (row,) = colla("member", "ls", "--former").stdout.splitlines()
     assert row.startswith("ben\tremoved\t2001-09-") and row.endswith("moved away.")

@@ -21,26 +21,30 @@ Colla = Callable[..., Result]
 
 def test_members_in_a_pipe(colla: Colla, node: Any) -> None:
     node.answer("GET members", (types.MemberReport("1", "ana", "administrator", ("nas", "vps"), True),))
-    result = colla("members")
-    assert (result.exit_code, result.stdout) == (0, "ana\tadministrator\tyes\tnas, vps\n")
+    result = colla("member", "ls")
+    assert (result.exit_code, result.stdout) == (0, "ana\tadministrator\tonline\tnas, vps\n")
 
 
 def test_computers_in_three_forms(colla: Colla, node: Any) -> None:
-    lines = colla("nodes").stdout.splitlines()
-    assert [line.split("\t")[0] for line in lines] == ["nas (this one)", "vps", "old"]
+    lines = colla("node", "ls").stdout.splitlines()
+    assert [line.split("\t")[0] for line in lines] == ["nas (this node)", "vps", "old"]
     assert lines[1].split("\t")[-1] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
-    shown = colla("nodes", terminal=True).stdout
-    assert "COMPUTER" in shown and "\x1b[" in shown
-    assert [each["name"] for each in json.loads(colla("nodes", "--json").stdout)] == ["nas", "vps", "old"]
+    shown = colla("node", "ls", terminal=True).stdout
+    assert "NODE" in shown and "\x1b[" in shown
+    assert [each["name"] for each in json.loads(colla("node", "ls", "--json").stdout)] == [
+        "nas",
+        "vps",
+        "old",
+    ]
 
 
 def test_names_from_others_do_nothing_to_the_terminal(colla: Colla, node: Any) -> None:
     evil = "x\x1b]0;owned\x07\x9b2J\r\n[red]y"
     node.answer("GET members", (types.MemberReport("1", evil, "member", (), False),))
     for options in ((), ("--json",)):
-        text = colla("members", *options).stdout
+        text = colla("member", "ls", *options).stdout
         assert "\x1b" not in text and "\x9b" not in text and text.count("\n") == 1
-    shown = colla("members", terminal=True).stdout
+    shown = colla("member", "ls", terminal=True).stdout
     assert "\x1b]" not in shown and "\x9b" not in shown and "[red]y" in shown
 
 
@@ -56,7 +60,7 @@ def test_status_tells_what_is_missing(colla: Colla, node: Any, samples: Any) -> 
         and "blog\tactive\t1/3" in result.stdout
         and "shop\tinactive\t–" in result.stdout
     )
-    assert "2 of 3 computers here" in result.stdout and "warning: blog: 1 of 3" in result.stderr
+    assert "2 of 3 nodes online" in result.stdout and "warning: blog: 1 of 3" in result.stderr
 
 
 def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
@@ -68,7 +72,7 @@ def test_status_fails_when_a_service_is_down_or_this_node_is_outside(
     result = colla("status")
     assert (
         result.exit_code == 1
-        and "No copy of blog answers" in result.stderr
+        and "No replica of blog is ready" in result.stderr
         and "colla why blog" in result.stderr
     )
     result = colla("status", "--json")
@@ -91,29 +95,21 @@ def test_why_is_a_table_with_its_history(colla: Colla, node: Any) -> None:
 
 @pytest.mark.parametrize(
     ("line", "plain", "inner"),
-    [
-        ("status", "away", "offline"),
-        ("nodes", "here", "executor"),
-        ("show blog", "copies", "master"),
-        ("why blog", "the owner allows 1 copy, all", "replicas_max"),
-        ("contribute", "copies at most", "agents"),
-        ("doctor", "It runs", "node"),
-    ],
+    [("inspect blog", "replicas", "master"), ("why blog", "the owner allows", "replicas_max")],
 )
-def test_people_read_their_own_words_and_the_rest_when_they_ask(
+def test_a_terminal_shows_internal_details_only_with_verbose(
     colla: Colla, node: Any, samples: Any, line: str, plain: str, inner: str
 ) -> None:
     blog = samples.service("blog", "vps")
     refusal = types.WhyLineReport(
         "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
     )
-    node.answer("GET status", types.StatusReport(samples.node, samples.computers, (blog,)))
-    node.answer("GET services/blog", blog).answer("GET doctor", ())
+    node.answer("GET services/blog", blog)
     node.answer(
         "GET services/blog/why", types.WhyReport("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
     )
     shown = colla(*line.split(), terminal=True).stdout
-    assert plain in shown and not re.search("(?i)replica|master|node|agent|term |present|executor", shown)
+    assert plain in shown and inner not in shown
     assert inner in colla(*line.split(), "--verbose", terminal=True).stdout
     assert inner in colla(*line.split()).stdout
 
@@ -121,9 +117,9 @@ def test_people_read_their_own_words_and_the_rest_when_they_ask(
 def test_show_locate_and_logs(colla: Colla, node: Any, samples: Any) -> None:
     node.answer("GET services/blog", samples.service("blog", "vps", "dd", conflicts=("spec",)))
     node.answer("GET services/blog/logs", [samples.line("vps", "one"), samples.line("vps", "two\x1b[1m")])
-    result = colla("show", "blog")
+    result = colla("inspect", "blog")
     assert "master\tvps" in result.stdout and "replicas\t2/3" in result.stdout and "spec" in result.stderr
-    located = json.loads(colla("locate", "blog", "--json").stdout)
+    located = json.loads(colla("ps", "blog", "--json").stdout)
     assert located["replicas"][1] == {
         "replica": "dd-1", "node": "dd" * 16, "node_name": "dd", "path": "", "rtt_ms": 0.0,
     }  # fmt: skip
@@ -133,9 +129,9 @@ def test_show_locate_and_logs(colla: Colla, node: Any, samples: Any) -> None:
 
 def test_locate_when_nothing_runs(colla: Colla, node: Any, samples: Any) -> None:
     node.answer("GET services/blog", samples.service("blog"), samples.service("blog", active=False))
-    result = colla("locate", "blog")
+    result = colla("ps", "blog")
     assert result.exit_code == 1 and "colla why blog" in result.stderr
-    assert "colla activate blog" in colla("locate", "blog").stderr
+    assert "colla start blog" in colla("ps", "blog").stderr
 
 
 def test_open_prints_the_address(
@@ -156,19 +152,19 @@ def test_notices_are_followed_until_the_node_stops(colla: Colla, node: Any, samp
         types.NoticeReport(2.0, "replica_ready", "of another", "33" * 16),
     ]
     node.answer("GET node/events", notices).answer("GET services/blog", samples.service("blog"))
-    result = colla("notices", "--service", "blog")
+    result = colla("node", "events", "--service", "blog")
     assert result.exit_code == 3 and "master_elected\tvps is master\\x1b[2J" in result.stdout
     assert "another" not in result.stdout and "node stopped" in result.stderr
-    lines = colla("notices", "--json", "--kind", "replica_ready").stdout.splitlines()
+    lines = colla("node", "events", "--json", "--kind", "replica_ready").stdout.splitlines()
     assert [json.loads(line)["kind"] for line in lines] == ["replica_ready"]
-    assert colla("notices", "--new").stdout == ""
+    assert colla("node", "events", "--new").stdout == ""
 
 
 def test_the_log_is_read_without_a_node(colla: Colla, home: Path) -> None:
-    assert colla("log").exit_code == 1
+    assert colla("node", "logs").exit_code == 1
     (home / "club" / "node.log").write_text("".join(f"line {number}\n" for number in range(20_000)))
-    assert colla("log", "-n", "2").stdout == "line 19998\nline 19999\n"
-    assert len(colla("log", "-n", "15000").stdout.splitlines()) == 15_000
+    assert colla("node", "logs", "-n", "2").stdout == "line 19998\nline 19999\n"
+    assert len(colla("node", "logs", "-n", "15000").stdout.splitlines()) == 15_000
 
 
 def test_doctor_without_a_node(colla: Colla, home: Path) -> None:
@@ -184,7 +180,7 @@ def test_doctor_with_a_node(colla: Colla, node: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [("services",), ("deploy", "."), ("contribute",), ("down",), ("connect", "a:1")]
+    "words", [("ls",), ("deploy", "."), ("node", "contribute"), ("down",), ("node", "connect", "a:1")]
 )
 def test_a_node_that_does_not_run(colla: Colla, home: Path, words: tuple[str, ...], tmp_path: Path) -> None:
     (tmp_path / "index.html").write_text("x")
@@ -194,7 +190,7 @@ def test_a_node_that_does_not_run(colla: Colla, home: Path, words: tuple[str, ..
 
 def test_a_socket_that_nobody_serves_is_no_node(colla: Colla, node: Any) -> None:
     node.stop()
-    assert colla("services").exit_code == 3
+    assert colla("ls").exit_code == 3
 
 
 def test_which_group(colla: Colla, home: Path, node: Any) -> None:
@@ -202,28 +198,28 @@ def test_which_group(colla: Colla, home: Path, node: Any) -> None:
     other = home / "lab"
     other.mkdir()
     (other / "settings.toml").write_text("")
-    assert colla("services").exit_code == 2
-    assert colla("services", "--group", "club").exit_code == 0
-    assert colla("services", "--group", "lab").exit_code == 3
-    result = colla("services", "-g", "nowhere")
+    assert colla("ls").exit_code == 2
+    assert colla("ls", "--group", "club").exit_code == 0
+    assert colla("ls", "--group", "lab").exit_code == 3
+    result = colla("ls", "-g", "nowhere")
     assert result.exit_code == 4 and "club, lab" in result.stderr
-    assert colla("services", "--home", home / "empty").exit_code == 4
+    assert colla("ls", "--home", home / "empty").exit_code == 4
 
 
 def test_errors_of_the_node_are_shown_with_their_hint(colla: Colla, node: Any) -> None:
-    result = colla("show", "nothing")
+    result = colla("inspect", "nothing")
     assert result.exit_code == 4 and "Nothing is at" in result.stderr and "A hint." in result.stderr
-    assert json.loads(colla("show", "nothing", "--json").stderr)["code"] == "not_found"
+    assert json.loads(colla("inspect", "nothing", "--json").stderr)["code"] == "not_found"
 
 
 def test_a_name_cannot_reach_another_path(colla: Colla, node: Any) -> None:
     node.answer("GET node", types.ApiError("wrong", "reached"))
-    assert colla("show", "../node").exit_code == 4
+    assert colla("inspect", "../node").exit_code == 4
 
 
 def test_a_fault_is_no_traceback(colla: Colla, node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("colla.client.client.Client.members", lambda self: 1 / 0)
-    result = colla("members")
+    result = colla("member", "ls")
     assert result.exit_code == 1 and "ZeroDivisionError" in result.stderr and "Traceback" not in result.stderr
 
 
@@ -235,15 +231,16 @@ def test_wrong_use(colla: Colla, node: Any, words: tuple[str, ...]) -> None:
 
 
 def test_the_programs_help_is_whole() -> None:
-    """It is shown without parts of the libraries that show it."""
     shown = subprocess.run(
         [sys.executable, "-m", "colla", "help"], capture_output=True, text=True, check=True
     )
-    assert "Keep a group's services alive" in shown.stdout and "deploy" in shown.stdout and not shown.stderr
+    assert (
+        "keeps a group's services running" in shown.stdout and "deploy" in shown.stdout and not shown.stderr
+    )
 
 
 def test_the_first_help_fits_a_screen_and_names_what_there_is(colla: Colla) -> None:
     said = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
     assert len(said.splitlines()) < 24 and max(map(len, said.splitlines())) <= 80
-    named = set(re.findall(r"[ (]colla ([a-z]+(?: create)?)", said)) - {"help", "off"}
+    named = {words.strip() for words in re.findall(r"(?m)^  colla ([a-z]+(?: [a-z]+)?)", said)} - {"help"}
     assert len(named) > 10 and [one for one in named if colla(*one.split(), "--help").exit_code] == []

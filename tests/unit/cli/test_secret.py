@@ -52,7 +52,7 @@ def test_set_asks_the_node_and_says_no_value(colla: Colla, node: Any, samples: A
     node.answer("GET services/shop", samples.service("shop", "aa"))
     node.answer("POST services/shop/secrets", types.WrittenAnswer("11" * 16, "shop", 2))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key", "--no-wait")
-    assert result.exit_code == 0 and "KEY of shop is set, known to 2 computers." in result.stdout
+    assert result.exit_code == 0 and "Set KEY for shop. The change is stored on 2 nodes." in result.stdout
     assert "hush" not in result.output
     assert node.bodies("POST services/shop/secrets") == [{"secrets": {"KEY": "hush"}}]
 
@@ -70,7 +70,9 @@ def test_an_unknown_service_is_told_how_to_begin(colla: Colla, node: Any, tmp_pa
     (tmp_path / "key").write_text("hush")
     node.answer("GET services/shop", types.ApiError("not_found", "There is no service called 'shop'."))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key")
-    assert result.exit_code == 4 and "Deploy it first" in result.stderr and "hush" not in result.output
+    assert (
+        result.exit_code == 4 and "Deploy the service first" in result.stderr and "hush" not in result.output
+    )
 
 
 def test_list_shows_what_is_missing(colla: Colla, node: Any) -> None:
@@ -78,9 +80,9 @@ def test_list_shows_what_is_missing(colla: Colla, node: Any) -> None:
         "KEY", is_set=True, needed=True, set_at_s=0.0, set_by="ana", computers=("attic",)
     )
     node.answer("GET services/shop/secrets", [set_one, types.SecretReport("MAIL", is_set=False, needed=True)])
-    result = colla("secret", "list", "shop")
+    result = colla("secret", "ls", "shop")
     rows = [line.split("\t") for line in result.stdout.splitlines()]
-    assert [row[:2] for row in rows] == [["KEY", "needed"], ["MAIL", "missing"]] and rows[0][3:] == [
+    assert [row[:2] for row in rows] == [["KEY", "required"], ["MAIL", "missing"]] and rows[0][3:] == [
         "ana",
         "attic",
     ]

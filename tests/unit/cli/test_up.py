@@ -78,7 +78,7 @@ def test_founding_without_starting(colla: Colla, home: Path) -> None:
     words = (
         "--member",
         "ana",
-        "--computer",
+        "--node-name",
         "nas",
         "--no-up",
         "--cpus",
@@ -102,7 +102,7 @@ def test_founding_without_starting(colla: Colla, home: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [("Our Choir",), ("choir", "--member", "Ana B"), ("choir", "--computer", "a--b")]
+    "words", [("Our Choir",), ("choir", "--member", "Ana B"), ("choir", "--node-name", "a--b")]
 )
 def test_a_name_that_cannot_be(colla: Colla, home: Path, words: tuple[str, ...]) -> None:
     result = colla("group", "create", *words, "--no-up")
@@ -122,15 +122,19 @@ def test_a_node_that_cannot_start_says_why_and_leaves_nothing(
 
 @pytest.mark.parametrize("spawned", [CRASHES], indirect=True)
 def test_a_node_that_crashes_at_once_is_told(colla: Colla, home: Path, spawned: list[Path]) -> None:
-    result = colla("up", "--background")
-    assert result.exit_code == 1 and "ended with 7" in result.stderr and "fault" in result.stderr
+    result = colla("up", "--detach")
+    assert result.exit_code == 1 and "exited with code 7" in result.stderr and "fault" in result.stderr
     assert (home / "club").exists()
 
 
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_founding_starts_the_node(colla: Colla, spawned: list[Path]) -> None:
     result = colla("group", "create", "choir")
-    assert result.exit_code == 0 and "which is up" in result.stdout and "It gives" in result.stderr
+    assert (
+        result.exit_code == 0
+        and "is running in the group" in result.stdout
+        and "It contributes" in result.stderr
+    )
 
 
 @pytest.mark.parametrize("spawned", [READY], indirect=True)
@@ -159,10 +163,10 @@ def test_a_ticket_that_is_not_right(colla: Colla, home: Path, text: str, part: s
 def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: list[Path]) -> None:
     text = ticket(time.time() + 99)
     refused = colla("join", text)
-    assert refused.exit_code and "no argument" in refused.stderr and not spawned
+    assert refused.exit_code and "as an argument" in refused.stderr and not spawned
     pasted = f"# Install it\necho {text[:20]}\n{text[20:]} | colla join\nSee you!"
-    result = colla("join", "--member", "ben", "--computer", "laptop", input=pasted)
-    assert result.exit_code == 0 and "It gives nothing" in result.stderr
+    result = colla("join", "--member", "ben", "--node-name", "laptop", input=pasted)
+    assert result.exit_code == 0 and "It contributes nothing" in result.stderr
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert settings["join_token"] == text and settings["contribution"]["agents"] == ["user"]
     assert settings["peers"][0]["addresses"] == ["192.0.2.1:4242"]
@@ -170,7 +174,7 @@ def test_joining_gives_nothing_unless_asked(colla: Colla, home: Path, spawned: l
 
 @pytest.mark.parametrize("spawned", [LIVES], indirect=True)
 def test_joining_with_a_contribution(colla: Colla, home: Path, spawned: list[Path]) -> None:
-    assert colla("join", "--give", "all", "--own-only", input=ticket(time.time() + 99)).exit_code == 0
+    assert colla("join", "--contribute", "all", "--own-only", input=ticket(time.time() + 99)).exit_code == 0
     given = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
     assert len(given["agents"]) == 5 and given["own_only"] is True
 
@@ -180,8 +184,8 @@ def test_joining_with_a_contribution(colla: Colla, home: Path, spawned: list[Pat
     ("problem", "again", "code", "part"),
     [
         ("The ticket was used before.", False, 1, "used before"),
-        ("Nobody answered.", True, 5, "with the same ticket"),
-        ("", False, 5, "must be on and reachable"),
+        ("Nobody answered.", True, 5, "with the same invite"),
+        ("", False, 5, "must be online and reachable"),
     ],
 )
 def test_a_refusal_leaves_nothing(
@@ -204,7 +208,7 @@ def test_a_refusal_leaves_nothing(
 
 def test_a_second_node_of_a_group_is_refused(colla: Colla, node: Any) -> None:
     result = colla("up")
-    assert result.exit_code == 1 and "runs already" in result.stderr and "colla down" in result.stderr
+    assert result.exit_code == 1 and "already running" in result.stderr and "colla down" in result.stderr
 
 
 def test_the_log_goes_to_its_file_and_cannot_move_the_terminal(home: Path) -> None:

@@ -108,9 +108,9 @@ def test_a_site_is_built_where_its_tool_is(tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("files", "option"),
     [
-        ({"app.py": "sqlite3.connect('notes.db')"}, "--keep . "),
-        ({"app.py": "sqlite3.connect(os.environ['COLLA_DATA'])"}, "--keep /data "),
-        (package(start="node-red"), "--keep '~' "),
+        ({"app.py": "sqlite3.connect('notes.db')"}, "--volume . "),
+        ({"app.py": "sqlite3.connect(os.environ['COLLA_DATA'])"}, "--volume /data "),
+        (package(start="node-red"), "--volume '~' "),
         ({"app.py": "sqlite3.connect(':memory:')"}, ""),
     ],
 )

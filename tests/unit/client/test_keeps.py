@@ -1,4 +1,4 @@
-"""`[volume]`, `--keep` and `--writes`."""
+"""`[volume]`, `--volume` and `--consistency`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_what_is_said_counts_for_the_volumes_of_an_image(tmp_path: Path) -> None
     request = plan.keeping(("/db",)).request_for("00", 1)
     assert request.specification.keeps == Keeps(("/db",), "available", 2)
     assert (request.replicas, request.keeps_unsaid) == (1, ("max_size_bytes",))
-    with pytest.raises(CollaError, match="--writes is about"):
+    with pytest.raises(CollaError, match="--consistency is about"):
         plan.keeping(())
 
 

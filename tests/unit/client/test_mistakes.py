@@ -85,9 +85,9 @@ def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dic
     ("line", "of_image", "of_compose"),
     [
         ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
-        ("unable to open database file", "--keep /FOLDER", "`volumes`"),
-        ("open '/srv/a/b': read-only file system", "--keep /srv/a ", "`volumes`"),
-        ("open '/app/a/b': read-only file system", "--keep /app/a ", "`volumes`"),
+        ("unable to open database file", "--volume /FOLDER", "`volumes`"),
+        ("open '/srv/a/b': read-only file system", "--volume /srv/a ", "`volumes`"),
+        ("open '/app/a/b': read-only file system", "--volume /app/a ", "`volumes`"),
         ("can't start new thread", "limits.processes", "x-colla: {processes: "),
         ("connection refused", "by a Compose file", "`depends_on`"),
         ("no such host", "--internet", "x-colla: {uses: "),

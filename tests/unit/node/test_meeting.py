@@ -15,7 +15,7 @@ INSIDE, FOUR, SIX = "10.0.0.2:7", "192.88.99.1:7", "[3ffe::1]:7"
 
 
 def test_a_line_survives_a_chat() -> None:
-    line = f"colla connect '{KEY.hex()}@{FOUR},{SIX}'"
+    line = f"colla node connect '{KEY.hex()}@{FOUR},{SIX}'"
     assert read_line(f" `{line[:40]}\n{line[40:]}`\n") == (KEY, (FOUR, SIX))
 
 

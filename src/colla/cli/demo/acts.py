@@ -148,7 +148,7 @@ async def manage_with_one(stage: Stage) -> None:
     await stage.laptop.colla("activate", NOTES)
     await _read_notes(stage, "notes, modified\n")
     stage.screen.line(f"{NOTES} is deactivated and activated", "green")
-    await stage.laptop.colla("eliminate", NOTES, "--yes")
+    await stage.laptop.colla("rm", NOTES, "--yes")
     await stage.watcher.until("notes eliminated", lambda view: find(view, NOTES) is None, REPAIR_TIMEOUT_S)
     stage.screen.line(f"{NOTES} is eliminated", "green")
     act.ended_s = time.time()
@@ -190,16 +190,16 @@ async def the_owner_decides(stage: Stage) -> None:
         stage, lambda name, view: (stage.computers[name].owner != "ana") * (1 + needed(stage, name, view))
     )
     owner = stage.computers[name].owner
-    stage.screen.line(f"{owner}: colla drain on {name}")
-    await stage.computers[name].colla("drain", "--timeout", str(REPAIR_TIMEOUT_S))
+    stage.screen.line(f"{owner}: colla node drain on {name}")
+    await stage.computers[name].colla("node", "drain", "--timeout", str(REPAIR_TIMEOUT_S))
     act.full_s = await stage.full_number(act.began_s)
     act.ended_s = time.time()
     stage.screen.line(f"{name} is empty, full number elsewhere", "bold green")
 
     act = await begin(stage, "the owner refuses the services of others")
-    stage.screen.line(f"{owner}: colla contribute --own-only on {name}")
-    await stage.computers[name].colla("contribute", "--own-only")
-    await stage.computers[name].colla("drain", "--undo")
+    stage.screen.line(f"{owner}: colla node contribute --own-only on {name}")
+    await stage.computers[name].colla("node", "contribute", "--own-only")
+    await stage.computers[name].colla("node", "drain", "--undo")
     everywhere = len(stage.givers)
     await stage.laptop.colla("scale", SITE, str(everywhere), "--no-wait")
     stage.screen.line(f"{SITE} shall have {everywhere} replicas: one on every contributing computer")
@@ -214,7 +214,7 @@ async def the_owner_decides(stage: Stage) -> None:
     if found is not None and name in running(found, stage.computers):
         raise CollaError("not_obeyed", f"{name} runs {SITE} against its owner's will.")
     await stage.laptop.colla("scale", SITE, str(REPLICAS), "--no-wait")
-    await stage.computers[name].colla("contribute", "--not-own-only")
+    await stage.computers[name].colla("node", "contribute", "--no-own-only")
     act.ended_s = time.time()
 
 

@@ -94,7 +94,7 @@ class Computer:
     async def start_node(self) -> None:
         """Power and `colla up`."""
         await self.switch_on()
-        await self.colla("up", "--background")
+        await self.colla("up", "--detach")
 
     async def unplug(self) -> float:
         """Kill everything on it, without a word to anybody. Returns when (Unix seconds)."""

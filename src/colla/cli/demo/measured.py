@@ -175,7 +175,7 @@ class Sentences(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """What `colla demo --json` answers."""
+    """What the demo with `--json` answers."""
 
     acts: tuple[Act, ...]
     tallies: tuple[Tally, ...]

@@ -166,7 +166,7 @@ COMPUTERS = {
     LAPTOP: "ana",
 }
 GIVES = (
-    "--give",
+    "--contribute",
     "all",
     "--cpus",
     "2",
@@ -215,7 +215,7 @@ class Stage:
         )
         founder = self.computers[FOUNDER]
         await asyncio.gather(*(computer.switch_on() for computer in self.computers.values()))
-        election = ("--election", self.election, "--member", "ana", "--computer", FOUNDER)
+        election = ("--election", self.election, "--member", "ana", "--node-name", FOUNDER)
         await founder.colla("group", "create", GROUP, *election, *gives, "--gateway-port", "0", "--no-lan")
         self.screen.line(f"{FOUNDER} founded the group ({self.election})")
         await asyncio.gather(
@@ -230,7 +230,7 @@ class Stage:
         await self.everybody_here()
 
     async def _join_laptop(self, port: str) -> None:
-        await self._join(self.laptop, FOUNDER, ("--give", "nothing", "--gateway-port", port))
+        await self._join(self.laptop, FOUNDER, ("--contribute", "nothing", "--gateway-port", port))
         self.screen.line(f"the page is there now: http://localhost:{port}/", "bold cyan")
 
     def _gives(self) -> tuple[str, ...]:
@@ -251,7 +251,7 @@ class Stage:
         same = computer.owner == self.computers[inviter].owner
         async with self.computers[inviter].client() as client:
             ticket = (await client.invite(InviteRequest(my_computer=same))).ticket
-        names = ("--member", computer.owner, "--computer", computer.name, "--no-lan")
+        names = ("--member", computer.owner, "--node-name", computer.name, "--no-lan")
         await computer.colla("join", *names, *words, said=ticket)
         self.screen.line(f"{computer.name} of {computer.owner} joined by a ticket of {inviter}")
 

@@ -30,7 +30,7 @@ async def write_through_deaths(stage: Stage) -> Sentences:
     folder = stage.root / "offers" / WIKI
     folder.mkdir()
     shutil.copy(wiki.__file__, folder)
-    await stage.laptop.colla("deploy", str(folder), "--command", "python3 wiki.py", "--keep", "/data")
+    await stage.laptop.colla("deploy", str(folder), "--command", "python3 wiki.py", "--volume", "/data")
     stage.screen.line(
         f"write along at http://{WIKI}.localhost:{stage.gateway.rpartition(':')[2]}/", "bold cyan"
     )

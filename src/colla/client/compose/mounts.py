@@ -215,7 +215,7 @@ class Mounts:
             self._reading.note(source, how)
             return replace(self._kept(mount, source), seed=content.source)
         if self._written_at[source]:
-            how = "renewed by each deploy; what the program writes there is lost, unless you name it with --keep"
+            how = "renewed by each deploy; what the program writes there is lost, unless you name it with --volume"
             self._reading.note(source, how)
         return content
 

@@ -364,7 +364,7 @@ class _Reader:
             place = f"{port.program}:{port.number}" if port.number else port.program
             if port.protocol != "http":
                 asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
-                self.reading.note(place, f"reached by `colla forward {self.name} --to {asked}`")
+                self.reading.note(place, f"reached by `colla port-forward {self.name} --to {asked}`")
             elif at:
                 self.reading.note(place, f"reached at {self.doors.address(port)}")
             elif len(specification.ports) > 1 and not self.known.template:

@@ -162,7 +162,7 @@ class Capture:
         if self._unreadable and not trouble:
             trouble = f"{shown(min(self._unreadable))} is not saved: let the program make it readable, or its path shorter."
         if self._beside and not trouble:
-            trouble = f"It writes {shown(self._beside)}, which is not kept. If that matters, deploy it with `--keep .`"
+            trouble = f"It writes {shown(self._beside)}, which is not kept. If that matters, deploy it with `--volume .`"
         return Condition(
             "sqlite" if self.databases else "cuts",
             "; ".join(reasons) or "it has written to no SQLite database",

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 import psutil
 
-import colla
 from colla.client import types
 from colla.core.presence.messages import Reconnect
 from colla.environments.protocol import THREATS
@@ -17,6 +16,10 @@ from colla.model.text import clean
 from colla.node.api.meeting import RELAY_COMMAND, introducer_lines, members_relays, no_way, reachable_line
 from colla.node.api.routes import Call, NodeParts, Routes
 from colla.node.findings import findings
+from colla.version import build_version
+
+BUILD_VERSION = build_version()
+"""Computed at start-up, so that an upgrade on disk does not change what the running node reports."""
 
 routes = Routes()
 
@@ -41,7 +44,7 @@ async def node_report(call: Call[None]) -> types.NodeReport:
         joined=core.joined,
         join_problem=(node.joining.problem if info is None else "") or core.admission.why_out(),
         join_again=node.joining.again,
-        version=colla.__version__,
+        version=BUILD_VERSION,
         pid=os.getpid(),
         port=node.links.port,
         gateway=node.gateway.address,
@@ -185,7 +188,7 @@ def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
         else:
             lines.append(
                 types.DoctorLine(
-                    "problem", f"environment {kind}", "It does not start.", "`colla log` tells why."
+                    "problem", f"environment {kind}", "It does not start.", "`colla node logs` tells why."
                 )
             )
     if (trouble := node.runner.trouble) is not None and not core.own.disk_full:
@@ -209,7 +212,7 @@ def _connections(node: NodeParts) -> list[types.DoctorLine]:
     if present or not others:
         lines.append(types.DoctorLine("ok", "group", text))
     else:
-        hint = "Is this computer online? `colla connect ADDRESS` tries another address."
+        hint = "Is this computer online? `colla node connect ADDRESS` tries another address."
         lines.append(types.DoctorLine("warning", "group", text, hint))
     relayed = [info.name for info in present if (path := links.path(info.id)) is not None and not path.direct]
     if relayed:

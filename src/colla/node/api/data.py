@@ -64,7 +64,7 @@ class Found(NamedTuple):
 
 def _keeps(service: Service) -> Keeps:
     if service.specification.keeps is None:
-        raise CollaError("no_volume", f"{service.name} keeps no folder.", "Deploy it with --keep FOLDER.")
+        raise CollaError("no_volume", f"{service.name} keeps no folder.", "Deploy it with --volume FOLDER.")
     return service.specification.keeps
 
 
@@ -92,7 +92,7 @@ def _newest(service: Service, status: DataStatus) -> NodeId:
     for node in (status.holder, *_having(status)):
         if node:
             return node
-    hint = f"`colla data {service.name}` says which have, and lists its history."
+    hint = f"`colla volume inspect {service.name}` shows which nodes have it."
     raise CollaError("unreachable", f"No computer that is here has the data of {service.name}.", hint)
 
 
@@ -114,7 +114,7 @@ async def _find(call: Call[Any], service: Service, state: str) -> Found:
         return Found(_newest(service, status), "")
     if branch := _branches(status).get(state):
         return Found(branch[0][0], state)
-    hint = f"`colla data {service.name}` lists them; a branch, while its computer is here."
+    hint = f"`colla snapshot ls {service.name}` lists them; a branch, while its computer is here."
     raise CollaError("not_found", f"{service.name} has no cut or branch called {state!r}.", hint)
 
 
@@ -275,13 +275,25 @@ async def cut_before(call: Call[Any], service: Service, occasion: Occasion) -> t
         return "", f"The data as they were before could not be put into the history. {error}"
 
 
+@routes.post("services/{name}/snapshots", "busy", *_READING, *WRITE_ERRORS)
+async def _create_snapshot(call: Call[None]) -> types.SnapshotCreatedResponse:
+    """Create a snapshot of the volume of a service."""
+    service = _own(call)
+    node = _newest(service, await _status(call, service))
+    request = Errand(service.id, "cut", occasion="manual", version=service.specification.version)
+    response = await call.node.historian.send(node, request)
+    return types.SnapshotCreatedResponse(call.core.shown_name(service), response.name)
+
+
 async def _holder(call: Call[Any], service: Service) -> NodeId:
     until_s = time.monotonic() + PEN_WAIT_S
     while not (status := await _status(call, service)).holder or status.trouble:
         if time.monotonic() > until_s:
             text = f"No computer can write the data of {service.name} now: {status.trouble or 'none has taken the pen'}."
             raise CollaError(
-                "no_primary", text, f"`colla data {service.name}` and `colla why {service.name}` say more."
+                "no_primary",
+                text,
+                f"`colla volume inspect {service.name}` and `colla why {service.name}` say more.",
             )
         await asyncio.sleep(PEN_LOOK_S)
     return status.holder
@@ -374,7 +386,7 @@ async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer
     cut = _before_update(call, service) if call.body.data else None
     if call.body.data:
         if cut is None:
-            hint = f"Roll back without --data, and choose a state: colla data {name}"
+            hint = f"Roll back without --with-volume, and choose a state: colla snapshot ls {name}"
             raise CollaError(
                 "no_snapshot", f"The history of {name} has no cut from just before that update.", hint
             )
@@ -388,7 +400,7 @@ async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer
     try:
         former = await _replace(call, service, Found(core.identity.node, cut.name, cut))
     except CollaError as error:
-        hint = f"Then: colla data restore {name} --at {cut.name}"
+        hint = f"Then: colla snapshot restore {name} --at {cut.name}"
         raise CollaError(error.code, f"The version is back, but not its data. {error}", hint) from None
     return types.RolledBackAnswer(name, before.version, former, warning)
 
@@ -468,9 +480,9 @@ async def _take_over(call: Call[types.TakeOverRequest]) -> types.WrittenAnswer:
     status, name = await _status(call, service), core.shown_name(service)
     if status.holder and not status.trouble:
         text = f"{name} is written on {core.node_name(status.holder)}: there is nothing to take over."
-        raise CollaError("failover_not_needed", text, "To move it away, run `colla drain` there.")
+        raise CollaError("failover_not_needed", text, "To move it away, run `colla node drain` there.")
     if node not in core.setting.executors_for(service.id):
         text = f"{core.node_name(node)} is not here, or may not run {name}."
-        raise CollaError("not_found", text, f"`colla data {name}` shows who has its data.")
+        raise CollaError("not_found", text, f"`colla volume inspect {name}` shows who has its data.")
     written: Written = await call.ask(TakeOver(service.id, node))
     return types.WrittenAnswer(service.id.hex(), name, written.copies)

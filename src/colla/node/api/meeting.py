@@ -1,7 +1,7 @@
 """How two homes meet for the first time, and what people are told of it: who invites, who joins, who asks the doctor.
 
 The ways, best first: a computer of the group is reachable; the joiner sends an *answer line* back, so that both sides dial; an
-*introducer*, a relay outside the group that both persons chose. An answer line is `colla connect KEY@ADDRESS,…`. It holds no
+*introducer*, a relay outside the group that both persons chose. An answer line is `colla node connect KEY@ADDRESS,…`. It holds no
 secret and lets nobody in: it says where to dial, and the ticket decides.
 """
 
@@ -29,8 +29,8 @@ from colla.node.links.addresses import (
     with_port,
 )
 
-RELAY_COMMAND = "`colla contribute --relay http://ITS-ADDRESS:3340`"
-INTRODUCER_COMMAND = "`colla invite --introducer URL`"
+RELAY_COMMAND = "`colla node contribute --relay http://ITS-ADDRESS:3340`"
+INTRODUCER_COMMAND = "`colla invite --external-relay URL`"
 INTRODUCER_SEES = "your addresses, when you talk and how much, never what"
 LINE_ADDRESSES_MAX = 4
 LINE_AFTER_S = 1.5
@@ -129,7 +129,7 @@ def read_line(line: str) -> tuple[NodeId, tuple[str, ...]]:
     addresses = tuple(found[2].split(",")) if found else ()
     targets = sort_targets(addresses)
     if not found or not len(targets.numeric) + len(targets.names) == len(addresses) <= LINE_ADDRESSES_MAX:
-        hint = "Copy all of it again, and nothing else: it begins with `colla connect`."
+        hint = "Copy all of it again, and nothing else: it begins with `colla node connect`."
         raise CollaError("bad_connect_back_code", "This is not a line as `colla join` shows it.", hint)
     return NodeId(bytes.fromhex(found[1])), addresses
 
@@ -152,9 +152,9 @@ def no_way(node: NodeParts) -> types.NoWay | None:
     if introducer := node.settings.now.introducer:
         why = f"Nobody has answered through {introducer} so far."
     elif ticket.introducer:
-        why += " This ticket offers an introducer: `colla join --introducer` uses it."
+        why += " This ticket offers an introducer: `colla join --external-relay` uses it."
     # Shells take the brackets of IPv6 for a pattern.
-    return types.NoWay(why, f"colla connect '{word}'" if "[" in word else f"colla connect {word}")
+    return types.NoWay(why, f"colla node connect '{word}'" if "[" in word else f"colla node connect {word}")
 
 
 def why_unanswered(ticket: TicketText, mine: Iterable[str], *, reachable: bool) -> str:
@@ -211,7 +211,7 @@ def reachable_line(node: NodeParts) -> types.DoctorLine:
     text = f"{_why_closed(node)} Newcomers from other homes need a line from them pasted here."
     hint = (
         f"To spare that: allow UPnP or PCP for this computer in your router, or forward UDP port {port} to it and say"
-        f" where: `colla contribute --address NAME:{port}`. Or let a computer with a public address join."
+        f" where: `colla node contribute --address NAME:{port}`. Or let a computer with a public address join."
     )
     if opening.shared:
         hint = f"Only a member with a public computer, IPv6, or an introducer ({INTRODUCER_COMMAND}) helps for sure."
@@ -225,7 +225,7 @@ def introducer_lines(node: NodeParts) -> list[types.DoctorLine]:
         return []
     paths = [path for info in node.core.membership.nodes() if (path := node.links.path(info.id))]
     through = sum(path.address == node.relaying.at_introducer for path in paths)
-    hint = "`colla invite --introducer none` ends its use."
+    hint = "`colla invite --external-relay none` ends its use."
     if not through and not _waits_at_introducer(node):
         return [
             types.DoctorLine("warning", "introducer", f"This computer is not reached through {url}.", hint)

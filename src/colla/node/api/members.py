@@ -60,13 +60,13 @@ async def _status(call: Call[None]) -> types.StatusReport:
         warnings.append(f"This computer could not join the group: {node.joining.problem}{again}")
     elif out := core.admission.why_out():
         warnings.append(
-            f"This computer does not belong to the group any more. {out} `colla leave` puts its folder aside; with a new"
+            f"This computer does not belong to the group any more. {out} `colla group leave` puts its folder aside; with a new"
             " ticket it can join again, as a new computer."
         )
     elif not core.joined and not node.settings.now.ticket:
         warnings.append(
             "The group does not know this computer: its key is another one, or its files are gone. Restore its folder from"
-            " a backup, or join again with a ticket (`colla invite --my-computer` on another computer of yours)."
+            " a backup, or join again with a ticket (`colla invite --my-node` on another computer of yours)."
         )
     warnings += node.notices.alarms()
     warnings += [f"{line.text} {line.hint}" for line in findings(core)]
@@ -76,7 +76,9 @@ async def _status(call: Call[None]) -> types.StatusReport:
         former = core.membership.former_member(existing.owner)
         if former is not None:
             name = core.shown_name(existing)
-            warnings.append(f"{name} has stopped: {former.text} `colla adopt {name}` lets it run on.")
+            warnings.append(
+                f"{name} has stopped: {former.text} `colla service transfer {name}` lets it run on."
+            )
         elif existing.owner == core.membership.owner_of(core.identity.node):
             # Only who runs it can know.
             told = core.happenings.unkept().get(existing.id, {})
@@ -232,7 +234,7 @@ async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswe
     for _ in range(REMOVAL_ROUNDS_MAX):
         if not await remove_invited():
             return answer
-    hint = "`colla members` shows who is left: remove them, too."
+    hint = "`colla member ls` shows who is left: remove them, too."
     raise CollaError("busy", "The member is removed, but those whom it invited go on inviting.", hint)
 
 
@@ -304,7 +306,7 @@ async def _revoke(call: Call[None]) -> types.ChangedAnswer:
     if len(start) < TICKET_ID_HEX_MIN or len(found) != 1:
         text = "There is no ticket with" if not found else "Several tickets have"
         raise CollaError(
-            "not_found", f"{text} an id that begins with {start!r}.", "`colla tickets` lists them."
+            "not_found", f"{text} an id that begins with {start!r}.", "`colla invite ls` lists them."
         )
     return await _change(call, RevokeTicket(*found[0]))
 

@@ -50,7 +50,7 @@ def _find(core: Core, text: str) -> Pass:
     # One's own names first: others choose their ids.
     found = [one for one in passes if (one.given.name, one.member, one.fate) == (text, me, "valid")]
     found = found or [one for one in passes if len(text) >= ID_CHARS_MIN and one.id.hex().startswith(text)]
-    hint = "Name it by its id: `colla pass list` shows them, with --json in full."
+    hint = "Name it by its id: `colla token ls` shows them, with --json in full."
     if not found:
         raise CollaError("not_found", f"You have no valid pass called {text!r}, and none has that id.", hint)
     if len({one.id for one in found}) > 1:

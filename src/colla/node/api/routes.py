@@ -155,9 +155,7 @@ class Call(Generic[B]):
         name = self.path["name"]
         service = self.core.catalogue.by_name(name)
         if service is None:
-            raise CollaError(
-                "not_found", f"There is no service called {name!r}.", "`colla services` lists them."
-            )
+            raise CollaError("not_found", f"There is no service called {name!r}.", "`colla ls` lists them.")
         return service
 
     def member(self, name: str) -> MemberId:
@@ -165,14 +163,14 @@ class Call(Generic[B]):
         for info in self.core.membership.members():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no member called {name!r}.", "`colla members` lists them.")
+        raise CollaError("not_found", f"There is no member called {name!r}.", "`colla member ls` lists them.")
 
     def computer(self, name: str) -> NodeId:
         """The computer of that name or id. Raises `CollaError("not_found")`."""
         for info in self.core.membership.nodes():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no computer called {name!r}.", "`colla nodes` lists them.")
+        raise CollaError("not_found", f"There is no computer called {name!r}.", "`colla node ls` lists them.")
 
 
 def object_id(text: str) -> ObjectId:

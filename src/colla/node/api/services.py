@@ -365,7 +365,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
         return _written(call, written, created=True)
     if existing.binned_ms:
         name = existing.name
-        hint = f"Bring it back first (`colla activate {name}`), or erase it to begin anew (`colla eliminate {name} --erase`)."
+        hint = f"Bring it back first (`colla trash restore {name}`), or erase it to begin anew (`colla rm {name} --purge`)."
         raise CollaError("in_trash", f"{name} is in the bin, with its data.", hint)
     warning = ""
     if (
@@ -387,7 +387,7 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
 def _keeps(
     call: Call[types.DeployRequest], specification: SignedSpecification, existing: Service | None
 ) -> Keeps | None:
-    """What the service keeps from now on. A forgotten `--keep` must never cost data: folders are only added."""
+    """What the service keeps from now on. A forgotten `--volume` must never cost data: folders are only added."""
     said, before = specification.keeps, existing.specification.keeps if existing else None
     if said is None:
         return before
@@ -416,6 +416,13 @@ async def _activate(call: Call[None]) -> types.WrittenAnswer:
 async def _deactivate(call: Call[None]) -> types.WrittenAnswer:
     """Stop all replicas; the service goes on existing."""
     return _written(call, await call.ask(SetActive(call.service().id, False)))
+
+
+@routes.post("services/{name}/restart", *_WRITING)
+async def _restart(call: Call[None]) -> types.WrittenAnswer:
+    """Replace the replicas one by one, by publishing the same specification as a new version."""
+    service = call.service()
+    return _written(call, await call.ask(ModifyService(service.id, service.specification)))
 
 
 @routes.post("services/{name}/scale", *_WRITING)

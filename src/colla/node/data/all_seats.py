@@ -387,7 +387,7 @@ def _spare_live(seat: Seat) -> None:
         live.rename(spared)
         text = (
             f"The copy of its data on this computer was damaged. What its program had last is in {spared}: "
-            "pack the folders in there with tar, for `colla data restore --from`."
+            "pack the folders in there with tar, for `colla volume restore --from`."
         )
         seat.around.tell(Notice("volume_corrupt", text, seat.service))
 
@@ -483,7 +483,9 @@ def _branch(seat: Seat, name: str) -> Version:
     for branch, version in seat.branches:
         if branch.name == name:
             return version
-    raise CollaError("no_such_branch", f"This computer has no branch {name!r}.", "`colla data` lists them.")
+    raise CollaError(
+        "no_such_branch", f"This computer has no branch {name!r}.", "`colla volume inspect` lists them."
+    )
 
 
 def _spare_name() -> str:
@@ -494,7 +496,7 @@ def _fenced() -> CollaError:
     return CollaError(
         "no_primary",
         "The right to write these data has changed hands meanwhile.",
-        "Look at `colla data`, then repeat.",
+        "Look at `colla volume inspect`, then repeat.",
     )
 
 

@@ -145,7 +145,7 @@ class Seat:
         """To be used within `run`."""
         if self._store is None:
             raise CollaError(
-                "no_data", "This computer has no copy of these data.", "`colla data` shows who has."
+                "no_data", "This computer has no copy of these data.", "`colla volume inspect` shows who has."
             )
         return self._store
 
@@ -346,7 +346,7 @@ class Seat:
                 if len(kept) >= BRANCHES_MAX:
                     passing = next((one for one in kept if one[0].until_ms), None)
                     if passing is None:
-                        hint = "Drop some: `colla data` lists them."
+                        hint = "Drop some: `colla volume inspect` lists them."
                         raise CollaError(
                             "too_many", f"This computer keeps {len(kept)} branches already.", hint
                         )

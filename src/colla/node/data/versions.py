@@ -134,7 +134,7 @@ class PageDamaged(CollaError):
         super().__init__(
             "volume_corrupt",
             f"A page of {page[0].decode(errors='replace')[-200:]!r} is damaged on this disk, and no other copy that is here has it.",
-            "Start the other computers that keep the data, or go back with `colla data restore`.",
+            "Start the other computers that keep the data, or go back with `colla snapshot restore`.",
         )
         self.page = page
 
@@ -246,7 +246,7 @@ class Store:
 
     def _check_room(self, room_bytes: int) -> None:
         if self._used_bytes() > room_bytes:
-            hint = "Its owner can give more with `colla contribute --disk`."
+            hint = "Its owner can give more with `colla node contribute --disk`."
             raise CollaError("disk_full", "The disk that this computer gives is full.", hint)
         if shutil.disk_usage(self.path).free < RESERVE_BYTES:
             raise full_disk()

@@ -201,7 +201,7 @@ class Archive:
             yield
         except BROKEN as error:
             places = " ".join(place.decode() for place in self._places)
-            hint = f"Give what `colla data export` wrote, or pack the kept folders: tar cf FILE {places}"
+            hint = f"Give what `colla volume export` wrote, or pack the kept folders: tar cf FILE {places}"
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:

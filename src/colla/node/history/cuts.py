@@ -25,8 +25,8 @@ OCCASIONS_KEPT: Final = 5
 OCCASION_KEPT_S: Final = 4 * WEEK_S
 """Beside these, the newest cuts of each occasion stay, so long."""
 
-Occasion = Literal["hourly", "update", "restore", "import"]
-"""Why a cut was made: by the clock, or before one of these. An import is a restore that changes secrets too."""
+Occasion = Literal["hourly", "update", "restore", "import", "manual"]
+"""Why a snapshot was created: on schedule, before an operation, or on request. An import also restores secrets."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):

@@ -145,4 +145,6 @@ class Talk:
 def unreachable(computer: str, why: str) -> CollaError:
     """An errand broke off (`unreachable`)."""
     text = f"{computer} stopped answering: {why or 'not in time'}."
-    return CollaError("unreachable", text, "`colla data` shows how things stand now; then try again.")
+    return CollaError(
+        "unreachable", text, "`colla volume inspect` shows how things stand now; then try again."
+    )

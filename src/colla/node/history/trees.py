@@ -34,7 +34,7 @@ def unsound(what: str) -> CollaError:
     return CollaError(
         "bad_volume_data",
         f"These data cannot be used: {what}.",
-        "Choose another state: `colla data` lists them.",
+        "Choose another state: `colla snapshot ls` lists them.",
     )
 
 

@@ -1,4 +1,4 @@
-"""Commands on the group's files: put, get, list, and what more can be done with them under `colla object`."""
+"""`colla object`: commands that store, retrieve and share files in the group's object store."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from colla.cli.command import SHARE_PANEL, Body, Here, YesOption, command, commands
-from colla.cli.output import Bar, count_text, list_text, moment_text, short_id, size_text
+from colla.cli.command import Here, YesOption
+from colla.cli.completion import complete_members
+from colla.cli.output import Bar, count_text, list_text, moment_text, short_id, size_text, stored_on_text
 from colla.client.client import Client
 from colla.client.types import ObjectReport, PutAnswer, TransferReport, VersionReport
 from colla.model.errors import CollaError
@@ -19,41 +20,53 @@ from colla.model.errors import CollaError
 LOOK_S = 0.2
 T = TypeVar("T")
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The object's name, like photos/2026.")]
-ReplaceOption = Annotated[bool, typer.Option("--replace", help="Also where the name is another member's.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The object name, such as photos/2026.")]
+ReplaceOption = Annotated[
+    bool, typer.Option("--replace", help="Proceed even if the name belongs to another member.")
+]
 
 
 async def put(
     here: Here,
-    path: Annotated[Path, typer.Argument(help="The file or folder.")],
+    path: Annotated[Path, typer.Argument(help="The file or directory.")],
     name: Annotated[
         str | None,
         typer.Argument(
-            help="What it is called in the group; else as it is here. With / at its end: below it."
+            help="The object name. Default: the file name. If it ends with /, the file name is appended."
         ),
     ] = None,
     seal: Annotated[
-        bool, typer.Option("--seal", help="Only members can read it, not who finds a disk.")
+        bool, typer.Option("--encrypt", help="Encrypt the object, so that only members can read it.")
     ] = False,
     sealed_for: Annotated[
         list[str] | None,
-        typer.Option("--for", metavar="MEMBER", help="Only this member and you can read it; repeat it."),
+        typer.Option(
+            "--recipient",
+            metavar="MEMBER",
+            help="Encrypt the object for you and this member only. Repeatable.",
+            autocompletion=complete_members,
+        ),
     ] = None,
     replace: ReplaceOption = False,
 ) -> None:
-    """Give a file or folder to the group, which keeps copies of it on three computers, as far as there are any.
+    """Store a file or directory in the group, with copies on up to three nodes.
 
-    It is done when the copies are on the disks. Interrupted, the same command goes on where it stopped; what the group
-    has already is not stored or sent again.
+    The command returns when the copies are on disk. If it is interrupted, run it again to resume. Data that the
+    group already has is not sent or stored again.
+
+    Examples:
+        colla object put holiday.mp4
+        colla object put photos/ albums/2026
+        colla object put contract.pdf --recipient ben
     """
     if not path.exists():
-        raise CollaError("directory_missing", f"There is no file or folder {path}.", "Check its path.")
+        raise CollaError("directory_missing", f"{path} does not exist.", "Check the path.")
     chosen = _name_for(path, name)
     to = tuple(sealed_for or ()) if seal or sealed_for else None
     transfer = secrets.token_hex(8)
     async with here.client() as client:
         work = client.put(path, chosen, sealed_for=to, replace=replace, transfer=transfer)
-        answer = await _followed(here, client, transfer, f"putting {chosen}", work)
+        answer = await _followed(here, client, transfer, f"storing {chosen}", work)
     if here.out.json:
         here.out.answer(answer)
         return
@@ -69,29 +82,41 @@ def _name_for(path: Path, name: str | None) -> str:
 
 def _say_put(here: Here, answer: PutAnswer) -> None:
     files = count_text(answer.files, "file")
-    text = f"{answer.name}: {size_text(answer.size_bytes)} in {files}, on {count_text(answer.copies, 'computer')}"
+    text = f"{answer.name}: {size_text(answer.size_bytes)} in {files}, on {count_text(answer.copies, 'node')}"
     here.out.say(text)
     if answer.copies < answer.wanted:
-        here.out.warn(f"only {answer.copies} of {answer.wanted} copies: {list_text(answer.reasons)}")
+        here.out.warn(
+            f"Only {answer.copies} of {answer.wanted} copies are stored: {list_text(answer.reasons)}"
+        )
     elif answer.wanted < 2:
-        here.out.warn("no other computer keeps objects now: if this one is off, nobody can get it")
+        here.out.warn(
+            "No other node stores objects, so this object is unavailable while this node is offline."
+        )
 
 
 async def get(
     here: Here,
     name: NameArgument,
     where: Annotated[
-        Path | None, typer.Argument(help="The new file or folder, or a folder to put it into; else here.")
+        Path | None,
+        typer.Argument(
+            metavar="DESTINATION",
+            help="The path to create, or an existing directory. Default: the current one.",
+        ),
     ] = None,
     version: Annotated[
         str | None,
-        typer.Option("--version", metavar="ID", help="Another version; `colla object show` lists them."),
+        typer.Option("--version", metavar="ID", help="Get this version. `colla object inspect` lists them."),
     ] = None,
-    replace: Annotated[bool, typer.Option("--replace", help="Replace what is there.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Overwrite the destination.")] = False,
 ) -> None:
-    """Get a file or folder of the group, from several computers at once; every byte is verified.
+    """Download a file or directory from the group, and verify it.
 
-    Interrupted, the same command goes on where it stopped.
+    The data comes from several nodes in parallel. If the command is interrupted, run it again to resume.
+
+    Examples:
+        colla object get holiday.mp4
+        colla object get albums/2026 ~/Pictures
     """
     own = name.rstrip("/").rpartition("/")[2]
     target = Path(own) if where is None else where / own if where.is_dir() else where
@@ -99,7 +124,7 @@ async def get(
     async with here.client() as client:
         chosen = await _whole_id(client, name, version) if version else ""
         work = client.get(name, target, version=chosen, replace=replace, transfer=transfer)
-        answer = await _followed(here, client, transfer, f"getting {name}", work)
+        answer = await _followed(here, client, transfer, f"downloading {name}", work)
     if here.out.json:
         here.out.answer(answer)
     else:
@@ -111,16 +136,23 @@ async def _whole_id(client: Client, name: str, beginning: str) -> str:
     found = {one.object for one in await client.object_versions(name) if one.object.startswith(beginning)}
     if len(found) != 1:
         raise CollaError(
-            "not_found", f"{name} has no version {beginning}.", f"`colla object show {name}` lists them."
+            "not_found",
+            f"{name} has no version {beginning}.",
+            f"Run `colla object inspect {name}` to list its versions.",
         )
     return found.pop()
 
 
-async def ls(
+async def list_objects(
     here: Here,
-    prefix: Annotated[str, typer.Argument(help="Only names that begin so.")] = "",
+    prefix: Annotated[str, typer.Argument(help="List only the names that start with this prefix.")] = "",
 ) -> None:
-    """List the group's files: owner, size, copies, time."""
+    """List the objects of the group.
+
+    Examples:
+        colla object ls
+        colla object ls albums/
+    """
     async with here.client() as client:
         reports = [report async for report in client.all_objects(prefix)]
     if here.out.json:
@@ -129,11 +161,13 @@ async def ls(
         return
     if not reports:
         here.out.note(
-            "no files yet: give one with `colla put FILE`" if not prefix else f"nothing begins with {prefix}"
+            f"No object name starts with {prefix}."
+            if prefix
+            else "There are no objects. Add one with `colla object put FILE`."
         )
         return
     here.out.table(
-        ("NAME", "OWNER", "SIZE", "FILES", "COPIES", "PUT", ""),
+        ("NAME", "OWNER", "SIZE", "FILES", "COPIES", "MODIFIED", "NOTES"),
         [
             (
                 report.name + ("/" if report.folder else ""),
@@ -152,18 +186,21 @@ async def ls(
 def _notes(report: ObjectReport) -> str:
     notes = []
     if report.sealed:
-        notes.append("sealed" if report.readable else "sealed, not for you")
+        notes.append("encrypted" if report.readable else "encrypted for others")
     if report.conflicts:
         notes.append(count_text(report.conflicts, "conflict"))
     if not report.copies:
-        notes.append("nobody here has it")
+        notes.append("no online node has it")
     return ", ".join(notes)
 
 
-async def show(here: Here, name: NameArgument) -> None:
-    """Show all versions of a name: the current one, those that were written at the same time and lost, earlier ones.
+async def inspect_object(here: Here, name: NameArgument) -> None:
+    """Show the current, conflicting and earlier versions of an object.
 
-    Only the current version and conflicts are kept; of earlier ones it is known who put them.
+    Only the contents of the current version and of conflicting versions are kept.
+
+    Examples:
+        colla object inspect albums/2026
     """
     async with here.client() as client:
         versions = await client.object_versions(name)
@@ -172,7 +209,7 @@ async def show(here: Here, name: NameArgument) -> None:
             here.out.answer(version)
         return
     here.out.table(
-        ("VERSION", "", "BY", "ON", "SIZE", "COPIES", "PUT"),
+        ("VERSION", "STATUS", "MEMBER", "NODE", "SIZE", "COPIES", "MODIFIED"),
         [
             (
                 short_id(version.object) or "removed",
@@ -188,24 +225,29 @@ async def show(here: Here, name: NameArgument) -> None:
     )
     if any(version.standing == "conflict" for version in versions):
         here.out.note(
-            f"Whoever puts {name} again settles it; `colla get {name} --version ID` gets another one first."
+            f"To resolve the conflict, put {name} again. To look at another version first, run "
+            f"`colla object get {name} --version ID`."
         )
 
 
 def _size(version: VersionReport) -> str:
-    sealed = " sealed" if version.sealed else ""
+    sealed = " encrypted" if version.sealed else ""
     return size_text(version.size_bytes) + sealed if version.object else "–"
 
 
-async def rm(here: Here, name: NameArgument, replace: ReplaceOption = False, yes: YesOption = False) -> None:
-    """Remove a file or folder from the group. Its copies go when nothing else refers to them."""
+async def remove_object(
+    here: Here, name: NameArgument, replace: ReplaceOption = False, yes: YesOption = False
+) -> None:
+    """Remove an object. Its data is deleted when nothing else refers to it.
+
+    Examples:
+        colla object rm albums/2026
+    """
     async with here.client() as client:
         if not yes and not here.out.json and not here.out.ask(f"Remove {name} from the group?", default=True):
             raise typer.Abort
         answer = await client.remove_object(name, replace=replace)
-    here.out.result(
-        answer, f"{answer.name} is removed; that is written on {count_text(answer.records, 'computer')}"
-    )
+    here.out.result(answer, f"Removed {answer.name}. {stored_on_text(answer.records)}")
 
 
 async def share(
@@ -213,35 +255,44 @@ async def share(
     name: NameArgument,
     members: Annotated[
         list[str] | None,
-        typer.Argument(metavar="MEMBER", help="Who shall read it; nobody named: the whole group."),
+        typer.Argument(
+            metavar="MEMBER",
+            help="The new recipients. Default: all members.",
+            autocompletion=complete_members,
+        ),
     ] = None,
 ) -> None:
-    """Let further members read a sealed object. What somebody could read once cannot be taken back."""
+    """Let more members read an encrypted object. You cannot take this access back.
+
+    Examples:
+        colla object share contract.pdf carla
+    """
     async with here.client() as client:
         answer = await client.share_object(name, tuple(members or ()))
     here.out.result(answer, f"{answer.name} can be read by {list_text(members or ['the whole group'])}")
 
 
 async def check(here: Here) -> None:
-    """Read everything that is stored on this computer and verify it now; damage is mended from other computers.
+    """Verify all object data on this node now, and repair corrupt chunks from other nodes.
 
-    A node does this by itself all the time, within a week.
+    The node also verifies all of its data in the background once a week.
+
+    Examples:
+        colla object check
     """
     transfer = secrets.token_hex(8)
     async with here.client() as client:
         answer = await _followed(here, client, transfer, "checking", client.check_objects(transfer))
     here.out.result(
         answer,
-        f"{count_text(answer.chunks, 'piece')}, {size_text(answer.size_bytes)}: {_verdict(answer.damaged)}",
+        f"{count_text(answer.chunks, 'chunk')}, {size_text(answer.size_bytes)}: {_verdict(answer.damaged)}",
     )
 
 
 def _verdict(damaged: int) -> str:
-    return (
-        f"{damaged} damaged; `colla doctor` tells what, and whether it is mended"
-        if damaged
-        else "all as they should be"
-    )
+    if not damaged:
+        return "no corruption found"
+    return f"{damaged} corrupt. Run `colla doctor` to see what is affected and whether it was repaired."
 
 
 async def _followed(here: Here, client: Client, transfer: str, text: str, work: Awaitable[T]) -> T:
@@ -274,21 +325,3 @@ def _phase(report: TransferReport) -> str:
     if report.phase == "copying" and report.wanted:
         return f"{report.name}: {report.copies} of {report.wanted} copies"
     return f"{report.name}: {report.phase}" if report.name else report.phase
-
-
-def add(app: typer.Typer) -> None:
-    """Declare these commands: the three that are used most stand at the top as well."""
-    object_app = commands("The group's files: put, get, list, and what more can be done with them.")
-    app.add_typer(object_app, name="object", rich_help_panel=SHARE_PANEL)
-    shortcuts: tuple[tuple[Body, tuple[str, ...]], ...] = (
-        (put, ("colla put holiday.mp4", "colla put photos/ albums/2026", "colla put contract.pdf --for ben")),
-        (get, ("colla get holiday.mp4", "colla get albums/2026 ~/Pictures")),
-        (ls, ("colla ls", "colla ls albums/")),
-    )
-    for body, lines in shortcuts:
-        command(app, SHARE_PANEL, examples=lines)(body)
-        command(object_app, SHARE_PANEL, examples=lines)(body)
-    command(object_app, SHARE_PANEL, examples=("colla object show albums/2026",))(show)
-    command(object_app, SHARE_PANEL, examples=("colla object rm albums/2026",))(rm)
-    command(object_app, SHARE_PANEL, examples=("colla object share contract.pdf carla",))(share)
-    command(object_app, SHARE_PANEL, examples=("colla object check",))(check)

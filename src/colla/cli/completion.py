@@ -1,0 +1,54 @@
+"""Shell completion of service, node and member names, which the local node provides."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from colla.client import home as folders
+from colla.client.client import Client
+from colla.model.errors import CollaError
+
+TIMEOUT_S = 2.0
+
+
+def complete_services(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the service names that start with `incomplete`."""
+    return _complete(context, incomplete, Client.services)
+
+
+def complete_trashed_services(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the names of services in the trash that start with `incomplete`."""
+    return _complete(context, incomplete, Client.binned)
+
+
+def complete_nodes(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the node names that start with `incomplete`."""
+    return _complete(context, incomplete, Client.computers)
+
+
+def complete_members(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the member names that start with `incomplete`."""
+    return _complete(context, incomplete, Client.members)
+
+
+def _complete(
+    context: typer.Context, prefix: str, fetch: Callable[[Client], Awaitable[Sequence[Any]]]
+) -> list[str]:
+    async def fetch_names() -> list[str]:
+        home = context.params.get("home")
+        directory = folders.find_group(
+            folders.home(Path(home) if home else None), context.params.get("group")
+        )
+        async with asyncio.timeout(TIMEOUT_S), Client(directory) as client:
+            return [one.name for one in await fetch(client) if one.name.startswith(prefix)]
+
+    try:
+        return asyncio.run(fetch_names())
+    except (CollaError, OSError):
+        # An error message would garble the user's prompt. Running the command reports the same problem.
+        return []

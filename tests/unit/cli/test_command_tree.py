@@ -1,0 +1,211 @@
+"""The command tree: its examples, shell completion, word wrapping, versions, and the volume commands."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import typer.main
+from typer.testing import Result
+
+import colla as colla_package
+from colla.cli import FIRST_HELP, main
+from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, program
+from colla.cli.wrapping import wrap_words
+from colla.client import types
+from colla.model.service import Keeps
+from colla.version import build_version, hash_sources
+
+Colla = Callable[..., Result]
+WRITTEN = types.WrittenAnswer("11" * 16, "wiki", 2)
+SNAPSHOT = types.CutReport("cut-abc123", 1e9, "manual", 1, 2048, 0)
+VOLUME = types.DataReport(
+    "wiki",
+    "consistent",
+    ("/data",),
+    "nas",
+    2048,
+    1 << 30,
+    (
+        types.SeatReport("nas", "voter", True, True, True),
+        types.SeatReport("old", "voter", False),
+        types.SeatReport("vps", "witness", True),
+    ),
+    (SNAPSHOT,),
+)
+
+
+def resolve(words: list[str]) -> tuple[Any, list[str]]:
+    """Return the command that `words` name, and the remaining arguments."""
+    found: Any = typer.main.get_command(program(*words))
+    while hasattr(found, "commands"):
+        named = bool(words) and words[0] in found.commands
+        found, words = (found.commands[words[0]], words[1:]) if named else (found.commands["create"], words)
+    return found, words
+
+
+def stateful_service(samples: Any, *nodes: str, **changes: Any) -> types.ServiceReport:
+    specification = types.Specification("wiki", "process", keeps=Keeps(("/data",)))
+    return samples.service("wiki", *nodes, specification=specification, replicas_wanted=1, **changes)
+
+
+def without_colors(text: str) -> str:
+    return re.sub(r"\x1b\[[0-9;]*m", "", text)
+
+
+def test_every_command_has_examples_that_parse() -> None:
+    for path in COMMANDS:
+        examples = re.findall(r"\bcolla ([^|<)\n]*)", resolve(path.split())[0].epilog)
+        assert examples, path
+        for example in examples:
+            command, arguments = resolve(shlex.split(example))
+            assert command.epilog == resolve(path.split())[0].epilog, example
+            command.make_context("colla", arguments)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("colla logs b", ["blog", "books"]),
+        ("colla volume inspect ", ["blog", "books", "shop"]),
+        ("colla node rm ", ["nas", "vps", "old"]),
+        ("colla exec shop --node v", ["vps"]),
+        ("colla logs --group nowhere ", []),
+        ("colla invite ", ["create", "ls", "revoke"]),
+    ],
+)
+def test_the_shell_completes_names(
+    home: Path, node: Any, samples: Any, line: str, expected: list[str]
+) -> None:
+    node.answer("GET services", [samples.service(name) for name in ("blog", "books", "shop")])
+    variables = {
+        "COLLA_HOME": str(home),
+        "_COLLA_COMPLETE": "complete_bash",
+        "COMP_WORDS": line,
+        "COMP_CWORD": str(line.count(" ")),
+    }
+    done = subprocess.run([sys.executable, "-m", "colla"], env=variables, capture_output=True, text=True)
+    assert (done.stdout.split(), done.stderr) == (expected, "")
+
+
+def assert_wrapped(narrow: str, wide: str, width: int) -> None:
+    """Check that `narrow` has every word of `wide` intact, and that only single words exceed the width."""
+    assert wide.split() and set(narrow.split()) == set(wide.split())
+    assert not [line for line in narrow.splitlines() if len(line) > width and len(line.split()) > 1]
+
+
+@pytest.mark.parametrize("width", [30, 50, 80])
+def test_all_help_wraps_at_word_boundaries(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    root: Any = typer.main.get_command(program())
+    for path in ("", *COMMAND_GROUPS, *COMMANDS, *ALIASES):
+        command = root
+        for name in path.split():
+            command = command.commands[name]
+        texts = []
+        for columns in (width, 100):
+            monkeypatch.setenv("COLUMNS", str(columns))
+            texts.append(command.get_help(typer.Context(command, info_name=f"colla {path}")))
+        assert_wrapped(texts[0], texts[1], width)
+
+
+def test_the_first_help_wraps(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("COLUMNS", "40")
+    monkeypatch.setattr(sys, "argv", ["colla"])
+    main()
+    assert_wrapped(capsys.readouterr().out, FIRST_HELP, 40)
+
+
+@pytest.mark.parametrize("width", [30, 50, 90])
+@pytest.mark.parametrize("line", ["node ls", "status", "node contribute", "volume inspect wiki"])
+def test_tables_warnings_and_errors_wrap(
+    colla: Colla, node: Any, samples: Any, line: str, width: int
+) -> None:
+    warning = "The gateway cannot bind its well-known port, because another process already listens there."
+    node.answer(
+        "GET status", types.StatusReport(samples.node, samples.computers, (samples.service(),), (warning,))
+    )
+    node.answer("GET services/wiki/volume", VOLUME)
+    narrow, wide = (colla(*line.split(), terminal=True, columns=columns) for columns in (width, 200))
+    assert_wrapped(without_colors(narrow.output), without_colors(wide.output), width)
+
+
+def test_text_to_copy_is_not_wrapped(colla: Colla, node: Any) -> None:
+    token, secret = "colla1" + "a" * 60, "correct horse battery staple and more"
+    node.answer("POST invites", types.InviteAnswer(token, "club", 2e9, 1))
+    node.answer("POST services/shop/secret-values", types.SecretValues({"KEY": secret}))
+    node.answer("GET services/shop/secrets", ())
+    assert f"echo {token} | colla join\n" in colla("invite", terminal=True, columns=30).stdout
+    assert colla("secret", "show", "shop", "KEY", terminal=True, columns=30).stdout == f"{secret}\n"
+    assert wrap_words("Now run `colla why blog` again.", 20) == ["Now run", "`colla why blog`", "again."]
+
+
+def test_the_version_identifies_the_sources(tmp_path: Path) -> None:
+    copy = shutil.copytree(
+        Path(colla_package.__file__).parent, tmp_path / "colla", ignore=shutil.ignore_patterns("__pycache__")
+    )
+    assert build_version() == f"{colla_package.__version__}+{hash_sources(copy)}"
+    (copy / "cli" / "app.py").write_text("changed")
+    assert hash_sources(copy) not in build_version()
+
+
+def test_version_shows_the_command_and_the_running_nodes(colla: Colla, node: Any) -> None:
+    assert colla("--version").stdout == f"colla {build_version()}\n"
+    assert colla("version").stdout == f"colla {build_version()}\nnode for club: 0.1.0\n"
+    node.stop()
+    assert json.loads(colla("version", "--json").stdout) == {"version": build_version(), "nodes": {}}
+
+
+def test_restart_waits_until_the_old_replica_is_gone(colla: Colla, node: Any, samples: Any) -> None:
+    old, new = stateful_service(samples, "aa"), stateful_service(samples, "bb", version=2)
+    node.answer("GET services/wiki", old, old, old, new).answer("POST services/wiki/restart", WRITTEN)
+    assert colla("restart", "wiki").stdout == "Restarted wiki. It runs on bb.\n"
+    node.answer("GET services/wiki", stateful_service(samples, active=False))
+    assert "colla start wiki" in colla("restart", "wiki").stderr
+    assert len(node.bodies("POST services/wiki/restart")) == 1
+
+
+def test_scale_and_volume_scale_refer_to_each_other(colla: Colla, node: Any, samples: Any) -> None:
+    node.answer("GET services/wiki", stateful_service(samples)).answer("GET services/blog", samples.service())
+    node.answer("POST services/wiki/scale", WRITTEN)
+    assert "colla volume scale wiki 2" in colla("scale", "wiki", 2).stderr
+    assert "colla scale blog 2" in colla("volume", "scale", "blog", 2).stderr
+    assert colla("volume", "scale", "wiki", 2).exit_code == 0
+    assert [body for method, _, body in node.asked if method == "POST"] == [{"replicas": 2}]
+
+
+def test_listings(colla: Colla, node: Any, samples: Any) -> None:
+    node.answer("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
+    node.answer("GET services/wiki/volume", VOLUME)
+    assert colla("volume", "ls").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
+    assert colla("snapshot", "ls", "wiki").stdout.split("\t")[::2] == ["cut-abc123", "manual", "2 KiB\n"]
+    assert [line.split("\t")[:2] for line in colla("ps").stdout.splitlines()] == [
+        ["aa", "blog"],
+        ["bb", "wiki"],
+    ]
+    assert "status\toffline" in colla("node", "inspect", "old").stdout
+    assert json.loads(colla("node", "inspect", "--json").stdout)["name"] == "nas"
+    assert colla("node", "inspect", "nowhere").exit_code == 4
+
+
+def test_a_failover_needs_force(colla: Colla, node: Any, samples: Any) -> None:
+    node.answer("GET services/wiki/volume", msgspec.structs.replace(VOLUME, holder="", trouble="No quorum."))
+    result = colla("volume", "failover", "wiki", "--yes")
+    assert result.exit_code == 2 and "that old acknowledged will be missing" in result.stderr
+    assert not [path for method, path, _ in node.asked if method == "POST"]
+
+
+def test_trash_restore_refuses_a_service_that_was_not_removed(colla: Colla, node: Any, samples: Any) -> None:
+    node.answer("GET services/wiki", stateful_service(samples, active=False))
+    node.answer("POST services/wiki/activate", WRITTEN)
+    assert colla("trash", "restore", "wiki").exit_code == 4 and not node.bodies("POST services/wiki/activate")
+    node.answer("GET services/wiki", stateful_service(samples, erased_at_s=2e9))
+    assert colla("trash", "restore", "wiki", "--no-wait").stdout == "Restored wiki.\n"
