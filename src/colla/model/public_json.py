@@ -142,7 +142,8 @@ def _with_stored_names(data: Any, struct: type[msgspec.Struct] | None, seen: dic
     seen |= renamed
     stored_names = {public: stored for stored, public in renamed.items()}
     result = {}
-    for key, item in data.items():
+    fields: dict[str, Any] = data
+    for key, item in fields.items():
         if key in renamed:
             # Ignoring it like any unknown field would silently drop, for example, the volume of a service.
             raise msgspec.ValidationError(f"The field `{key}` was renamed to `{renamed[key]}`")

@@ -11,6 +11,7 @@ import secrets
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, TypeVar, assert_never
 
 import aiohttp
@@ -72,9 +73,10 @@ def replica_spec(folder: Path, **more: Any) -> ReplicaSpec:
     outer = {name: more.pop(name) for name in ReplicaSpec.__struct_fields__ if name in more}
     if unknown := more.keys() - set(Specification.__struct_fields__):
         raise TypeError(f"nothing of a replica or its service is called {sorted(unknown)}")
-    specification = {"name": "sample", "environment": "any"} | more
+    # msgspec matches the keys of a dict with stored field names, and attributes with attribute names.
+    specification = SimpleNamespace(**{"name": "sample", "environment": "any"} | more)
     known = {"replica": secrets.token_hex(16), "artifact": str(folder), "specification": specification}
-    return msgspec.convert(known | outer, ReplicaSpec, from_attributes=True)
+    return msgspec.convert(SimpleNamespace(**known | outer), ReplicaSpec, from_attributes=True)
 
 
 def plain_sample(folder: Path, needs_command: bool) -> Sample:
