@@ -76,16 +76,24 @@ async def deployed(folder: Path, *words: str) -> AsyncIterator[Town]:
 
 
 async def survives(
-    town: Town, write: Callable[[Computer, str], Awaitable[Answer]], good: int, listed: str, **more: object
+    town: Town,
+    write: Callable[[Computer, str], Awaitable[Answer | None]],
+    good: int,
+    listed: str,
+    **more: object,
 ) -> None:
-    """`write` is answered with the status `good`; all that was is on the page `listed`."""
+    """Destroy the primary twice during writes, and check that the page `listed` has every confirmed note.
+
+    `write` confirms a note with the status `good`. It returns None if it cannot tell whether the note was saved.
+    """
     confirmed, numbers = [], itertools.count(1000)
 
     async def written(at: Computer, enough: float) -> bool:
         note = f"note{next(numbers)}"
-        if (answer := await write(at, note)).status == good:
+        answer = await write(at, note)
+        if answer is not None and answer.status == good:
             confirmed.append(note)
-        else:
+        elif answer is not None:
             assert answer.status in (502, 503, 504), answer
         return len(confirmed) >= enough
 
@@ -170,13 +178,26 @@ async def test_tiddlywiki(folder: Path) -> None:
     await run(
         folder, "sh", "-ec", "npm install --silent --prefix . tiddlywiki; npx tiddlywiki pages --init server"
     )
+    # TiddlyWiki responds before it writes a note to disk, so its response promises nothing. It serves the
+    # directory `files` straight from disk, and this link lets the test see when a note has been written.
+    (folder / "pages/tiddlers").mkdir(exist_ok=True)
+    (folder / "pages/tiddlers/first.tid").write_text("title: first\n\nfirst")
+    (folder / "pages/files").symlink_to("tiddlers")
     async with deployed(folder, "--command", "tiddlywiki pages --listen", "--volume", "pages") as town:
 
-        def save(at: Computer, note: str) -> Awaitable[Answer]:
+        async def save(at: Computer, note: str) -> Answer | None:
             path, headers = f"/recipes/default/tiddlers/{note}", {"X-Requested-With": "TiddlyWiki"}
-            return town.ask(at, "PUT", path, headers=headers, json={"title": note, "text": note})
+            put = await town.ask(at, "PUT", path, headers=headers, json={"title": note, "text": note})
+            if put.status != 204:
+                return put
+            # The attempts are bounded because the file never appears if the primary died before writing it.
+            for _ in range(20):
+                file = await town.ask(at, "GET", f"/files/{note}.tid")
+                if file.status not in (200, 404) or (file.status == 200 and note in file.text):
+                    return file
+            return None
 
-        await survives(town, save, 204, "/recipes/default/tiddlers.json")
+        await survives(town, save, 200, "/recipes/default/tiddlers.json")
 
 
 @needs("npm")

@@ -157,6 +157,7 @@ def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
     assert collect("nightly") == ["cases[both]", "inherited"]
 
 
+@pytest.mark.extended
 def test_each_nightly_test_is_in_exactly_one_part(project: Path) -> None:
     """Checks one file per listed path, and one file that no list names."""
     prefixes = [prefix for prefixes in PARTS.values() for prefix in prefixes]
