@@ -27,7 +27,7 @@ PARTS = {
 """Part name -> path prefixes. The first match wins, and `rest` matches every path."""
 
 PERMITTED_SKIPS = {
-    "it does not claim": "A conformance check does not apply to an environment without that capability.",
+    "conformance check does not apply": "The environment declares that it lacks the feature under test.",
     "COLLA_TEMPLATES": "The app catalog is third-party data that is not in the repository.",
 }
 """Text in the reason of a skip -> why that skip is acceptable."""

@@ -102,5 +102,5 @@ async def test_a_rule_about_ends(program: str, check: Check, tmp_path: Path) -> 
 
 def told(outcome):
     if outcome.verdict == "not here":
-        pytest.skip(outcome.why)
+        pytest.skip(f"conformance check does not apply: {outcome.why}")
     assert outcome.verdict == "passed", f"{outcome.rule} {outcome.why}"
