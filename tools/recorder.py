@@ -64,6 +64,13 @@ RENAMED_CODES = {
     "no_way": "no_route",
     "keeps_nothing": "no_volume",
     "data_closed": "volume_unavailable",
+    "bad_pass": "bad_token",
+    "not_sealed": "not_encrypted",
+    "folder_empty": "directory_empty",
+    "ticket_mangled": "invite_malformed",
+    "ticket_too_long": "invite_too_long",
+    "ticket_truncated": "invite_truncated",
+    "ticket_version": "invite_version",
 }
 """Error codes, event kinds and verdicts, old -> new. Both spellings count as the same string.
 

@@ -42,7 +42,7 @@ CONTRIBUTION = {
     "unsandboxed": "Let `process` run programs without a sandbox where neither bubblewrap nor Landlock works. Dangerous.",
     "replicas_max": "At most so many replicas.",
     "labels": "Pairs such as `site=home`: replicas spread over sites, and services can ask for labels.",
-    "gateway": "`ADDRESS:PORT` where everybody reaches public services, and phones in the house what their passes open; the address `home` means those in private networks; empty means that there is no such door.",
+    "gateway": "`ADDRESS:PORT` where everybody reaches public services, and phones in the house what their passes open; the address `lan` means those in private networks; empty means that there is no such door.",
     "address": "Where others reach this computer, as `NAME` or `NAME:PORT`, if it cannot find out itself, as behind a router with a forwarded port.",
     "relay": "The URL of the relay that this node runs for members who cannot meet, as `http://203.0.113.7:3340`; empty means none.",
     "denied_members": "Whose services never run here, whoever else may: as `allowed_members`.",

@@ -23,6 +23,7 @@ from colla.cli.command import understood, until
 from colla.cli.output import GIB, Output, cores_text, list_text, parse_pairs, parse_size, size_text
 from colla.client import bubblewrap
 from colla.client.client import Client
+from colla.model import legacy_names
 from colla.model.contribution import ALL_AGENTS, GIVES_NOTHING, ISOLATIONS, AgentKind, Contribution, gives_all
 from colla.model.service import KIND_PATTERN
 
@@ -31,8 +32,7 @@ BUILT_IN = ("static", "process", "wasm", "container")
 ENVIRONMENTS_WAIT_S = 20.0
 PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"
-LAN_PREFIX, STORED_LAN_PREFIX = "lan:", "home:"
-"""How a gateway for the LAN only is written on the command line, and in a `Contribution`."""
+STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
 class Computer(msgspec.Struct, frozen=True):

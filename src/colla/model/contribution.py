@@ -37,7 +37,7 @@ class AgentKind(enum.StrEnum):
 ALL_AGENTS: tuple[AgentKind, ...] = tuple(AgentKind)
 
 
-@public_names(legacy_names.CONTRIBUTION_FIELDS)
+@public_names(legacy_names.CONTRIBUTION_FIELDS, {"gateway": legacy_names.LAN_GATEWAY_PREFIXES})
 class Contribution(msgspec.Struct, frozen=True):
     """What one node offers. The default gives nothing but the member's own door to the group.
 

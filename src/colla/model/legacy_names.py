@@ -53,6 +53,8 @@ CONTRIBUTION_FIELDS: Final = {
     "outgoing": "egress",
 }
 APP_FIELDS: Final = {"keeps": "volumes", "questions": "variables", "refused": "unsupported"}
+LAN_GATEWAY_PREFIXES: Final = ("home:", "lan:")
+"""The stored and the public start of a contributed gateway address that listens on the LAN only."""
 
 # Values that the core or another node produces. The local API translates them.
 NODE_STATUSES: Final = ValueNames({"present": "online", "absent": "offline"})

@@ -21,17 +21,22 @@ T = TypeVar("T")
 StructType = TypeVar("StructType", bound=type[msgspec.Struct])
 
 _NAMES_ATTRIBUTE = "__public_names__"
+_PREFIXES_ATTRIBUTE = "__public_prefixes__"
 
 
-def public_names(names: Mapping[str, str]) -> Callable[[StructType], StructType]:
+def public_names(
+    names: Mapping[str, str], prefixes: Mapping[str, tuple[str, str]] | None = None
+) -> Callable[[StructType], StructType]:
     """Return a class decorator that sets the public field names of a struct and its subclasses.
 
     Args:
         names: Stored field name -> public field name, for the fields whose two names differ.
+        prefixes: Stored field name -> (stored prefix, public prefix), for strings that start with a renamed word.
     """
 
     def decorate(struct: StructType) -> StructType:
         setattr(struct, _NAMES_ATTRIBUTE, names)
+        setattr(struct, _PREFIXES_ATTRIBUTE, prefixes or {})
         return struct
 
     return decorate
@@ -129,6 +134,7 @@ def _with_public_names(data: Any, struct: type[msgspec.Struct] | None) -> Any:
     if struct is None or not isinstance(data, dict):
         return data
     nested = _nested_structs(struct)
+    data = _replace_prefixes(data, struct, to_stored=False)
     return {public_name(struct, key): _with_public_names(item, nested.get(key)) for key, item in data.items()}
 
 
@@ -149,4 +155,14 @@ def _with_stored_names(data: Any, struct: type[msgspec.Struct] | None, seen: dic
             raise msgspec.ValidationError(f"The field `{key}` was renamed to `{renamed[key]}`")
         stored = stored_names.get(key, key)
         result[stored] = _with_stored_names(item, nested.get(stored), seen)
-    return result
+    return _replace_prefixes(result, struct, to_stored=True)
+
+
+def _replace_prefixes(
+    data: dict[str, Any], struct: type[msgspec.Struct], *, to_stored: bool
+) -> dict[str, Any]:
+    for key, (stored, public) in getattr(struct, _PREFIXES_ATTRIBUTE, {}).items():
+        old, new = (public, stored) if to_stored else (stored, public)
+        if isinstance(value := data.get(key), str) and value.startswith(old):
+            data = data | {key: new + value.removeprefix(old)}
+    return data

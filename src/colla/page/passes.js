@@ -21,7 +21,7 @@ export function Passes({ status, people, passes, look }) {
 function Give({ status, ended, look }) {
   const shut = !status.node.contribution.gateway
   const [give, busy, error, made] = useAction(async form => {
-    if (shut) await contribute({ gateway: `home:${status.node.gateway.split(':').at(-1)}` })
+    if (shut) await contribute({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
     const services = form.get('service') === ALL ? [] : [form.get('service')]
     const answer = await ask('POST', 'tokens', { name: form.get('holder'), services, ttl_s: form.get('days') * 86_400 })
     return { ...answer, code: answer.link && await ask('POST', 'qr', { text: answer.link }) }

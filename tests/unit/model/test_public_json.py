@@ -36,6 +36,13 @@ def test_nested_structs_use_public_names_and_survive_a_round_trip() -> None:
     assert decode_public(raw, tuple[types.DeployRequest, ...]) == (request,)
 
 
+def test_a_lan_gateway_is_shown_with_its_public_prefix() -> None:
+    stored = Contribution(gateway="home:8642")
+    assert json.loads(encode_public(stored))["gateway"] == "lan:8642"
+    assert from_public({"gateway": "lan:8642"}, Contribution) == stored
+    assert from_public({"gateway": "0.0.0.0:80"}, Contribution).gateway == "0.0.0.0:80"
+
+
 def test_stored_bytes_keep_the_old_names() -> None:
     stored = msgspec.msgpack.decode(msgspec.msgpack.encode(SPECIFICATION))
     assert stored["keeps"]["seats"] == 5 and "volume" not in stored
