@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [volume-faults, volume-apps, containers, deploy, cluster, rest, coverage]
+        part: [volume-faults, volume-apps, compose-apps, conformance, deploy, cluster, rest, coverage]
     steps:
       - uses: actions/checkout@v4
       - run: apt-get update -qq && apt-get install -y -qq python3-venv

@@ -13,13 +13,12 @@ PARTS = {
         "tests/cluster/test_moving_data.py",
         "tests/cluster/test_history.py",
     ),
-    # Every test that uses the container engine is here, so that no two of them run at the same time.
-    "containers": (
-        "tests/conformance/",
-        "tests/cluster/test_environments.py",
+    # The tests that use tests/support/street.py share fixed user ids, so they must be in the same part.
+    "compose-apps": (
         "tests/cluster/test_households.py",
-        "tests/cluster/test_shelf.py",
+        "tests/conformance/environments/test_ordinary_user.py",
     ),
+    "conformance": ("tests/conformance/",),
     "deploy": ("tests/cluster/test_first_try.py", "tests/cluster/test_example_packages.py"),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
