@@ -51,7 +51,7 @@ async def test_the_line_of_an_invitation_shows_its_ticket_to_no_other_user(
     while not joining.done():
         seen |= {" ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])}
         await asyncio.wait([joining], timeout=0.3)
-    assert "ben is in circle" in joining.result()
+    assert "in the group circle (member: ben)" in joining.result()
     assert any("colla join" in words for words in seen)
     assert not [words for words in seen if max(line.split(), key=len) in words]
 

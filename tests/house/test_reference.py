@@ -31,14 +31,14 @@ def test_the_reference_is_up_to_date() -> None:
 def test_a_change_of_the_program_is_seen(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     page = "Before.\n<!-- generated: notices -->\nold\n<!-- end -->\nAfter.\n"
     new = tool.renewed(page)
-    assert new.startswith("Before.\n") and new.endswith("After.\n") and "`took_over`" in new
+    assert new.startswith("Before.\n") and new.endswith("After.\n") and "`master_elected`" in new
     assert tool.renewed(new) == new
     monkeypatch.setitem(tool.words.NOTICES, "no_such_kind", "Nothing.")
     with pytest.raises(tool.Incomplete, match="exist no more: no_such_kind"):
         tool.renewed(page)
     monkeypatch.delitem(tool.words.NOTICES, "no_such_kind")
     monkeypatch.delitem(tool.words.NOTICES, "master_elected")
-    with pytest.raises(tool.Incomplete, match="does not say what these mean: took_over"):
+    with pytest.raises(tool.Incomplete, match="does not say what these mean: master_elected"):
         tool.renewed(page)
 
 
@@ -49,7 +49,7 @@ def test_an_unknown_part_is_told(tool: ModuleType) -> None:
 
 def test_every_command_has_a_section(tool: ModuleType) -> None:
     names = [name for name, _ in tool.commands()]
-    assert "colla group create" in names and "colla deploy" in names and len(names) == len(set(names))
+    assert "colla group create" in names and "colla service deploy" in names and len(names) == len(set(names))
     text = tool.command_line()
     assert all(f"### {name}\n" in text for name in names)
 
@@ -65,5 +65,5 @@ def test_the_python_example_runs(tmp_path: Path) -> None:
         prepare = f"{create}\nmkdir site && echo '<h1>hello</h1>' > site/index.html"
         session.run(documents.Block("example", 1, prepare))
         printed = session.run(documents.Block("example", 2, f"python {script}"))
-    assert "attic is present" in printed and "hello runs on attic" in printed
+    assert "attic is online" in printed and "hello runs on attic" in printed
     assert re.search(r"replica_ready: .+", printed)
