@@ -125,7 +125,7 @@ async def _answer_line(call: Call[types.AnswerLineRequest]) -> types.AnswerLineA
 
 def read_line(line: str) -> tuple[NodeId, tuple[str, ...]]:
     """Whom to dial, and where; chats may have broken the line. Raises `CollaError("bad_connect_back_code")`."""
-    found = re.fullmatch(r"(?:collaconnect)?([0-9a-f]{64})@(.+)", re.sub(r"""[\s'"`‘’]""", "", line))
+    found = re.fullmatch(r"(?:collanodeconnect)?([0-9a-f]{64})@(.+)", re.sub(r"""[\s'"`‘’]""", "", line))
     addresses = tuple(found[2].split(",")) if found else ()
     targets = sort_targets(addresses)
     if not found or not len(targets.numeric) + len(targets.names) == len(addresses) <= LINE_ADDRESSES_MAX:
