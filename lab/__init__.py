@@ -1,1 +1,4 @@
-"""Experiments in virtual time: the paper's validation, random faults, large groups. Not shipped to members' computers."""
+"""Experiments on the simulator: the paper's validation, random fault injection and scalability.
+
+This package is a development tool and is not part of the distribution.
+"""

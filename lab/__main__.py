@@ -1,4 +1,4 @@
-"""`python -m lab COMMAND`: the experiments as one program. `make chaos`, `make paper` and others call it."""
+"""The `python -m lab COMMAND` entry point, which `make chaos`, `make paper` and other targets call."""
 
 from __future__ import annotations
 

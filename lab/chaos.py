@@ -1,7 +1,8 @@
-"""Random scenarios: composed from a seed, played by the thousand with every safety check on, and reduced when one fails.
+"""Randomized simulation: generates scenarios from seeds, runs them with all safety checks, and shrinks
+failures.
 
-make chaos ARGS="--count 20000 --budget 1h"
-python -m lab run --seed 4711 --shrink small.toml
+    make chaos ARGS="--count 20000 --budget 1h"
+    python -m lab run --seed 4711 --shrink small.toml
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ ACTS_MIN, ACTS_MAX = 3, 18
 SERVICES_WEIGHTS = (3, 2, 1)
 REPLICAS_MAX = 4
 CROWD_MAX = 3
-"""People who come at about the same time."""
+"""The most nodes that one draw lets join at about the same time."""
 PATTERN_SHARE = 0.12
-"""Scenarios in which computers come and go by the hours of the day."""
+"""The fraction of scenarios in which nodes go online and offline on a daily schedule."""
 HOMES_SHARE = 0.12
 LINES = (HOME, HOME, HOME, LAN, Line(loss=0.01), Line(delay_s=0.06, jitter_s=0.02, loss=0.02))
 PERIODS: tuple[tuple[tuple[tuple[float, float], ...], tuple[tuple[float, float], ...]], ...] = (
@@ -63,13 +64,17 @@ PERIODS: tuple[tuple[tuple[tuple[float, float], ...], tuple[tuple[float, float],
 )
 
 RARELY = (50_000, 20, 50)
-"""Most objects of a simulation are gone at once and make no circles: looking for those rarely saves a twentieth."""
+"""Garbage collector thresholds.
+
+Most simulation objects are short-lived and acyclic, so collecting cycles rarely saves about 5 % of the run
+time.
+"""
 
 SEEDS_TRIED = 3
-"""A reduction is given up when it fails with none of so many seeds."""
+"""The shrinker rejects a smaller scenario if it reproduces the failure with none of this many seeds."""
 RUNS_MAX = 600
 LATER_S = 3.0
-"""So long after the last act the faults end."""
+"""In a shrunk scenario, all faults end this many seconds after the last action."""
 ROUNDS_MAX = 6
 
 RUN = "python -m lab run"
@@ -79,11 +84,13 @@ Progress = Callable[[int, Scenario], None]
 
 
 class Composer:
-    """Draws one scenario: which computers, which services, and acts of every kind upon them.
+    """Generates one random scenario from a seed: its nodes, services and actions.
 
-    It draws from a few kinds of acts only, a different few each time (swarm testing: Groce et al., ISSTA 2012), because faults
-    of all kinds at once hide each other. The bounds keep the promises that are checked within reason: one disk at most is
-    lost, since what two of two disks held is gone; one computer at most leaves, for the same reason.
+    Each scenario uses only a few kinds of actions, and different ones each time, because faults of all kinds
+    at once mask each other. At most one disk is lost or one node leaves, because data with two copies cannot
+    survive the loss of both.
+
+    Source: swarm testing (Groce et al., ISSTA 2012).
     """
 
     def __init__(self, seed: int) -> None:
@@ -130,7 +137,7 @@ class Composer:
         }
 
     def compose(self) -> Scenario:
-        """The scenario of this seed."""
+        """Return the scenario for this generator's seed. Call it only once per generator."""
         rng = self._rng
         services = tuple(
             self._first_service(number) for number in range(rng.choices((1, 2, 3), SERVICES_WEIGHTS)[0])
@@ -157,7 +164,7 @@ class Composer:
             stays_s=STAYS_S,
         )
 
-    # -- the beginning --------------------------------------------------------------------------------------
+    # -- initial state --------------------------------------------------------------------------------------
 
     def _first_service(self, number: int) -> FirstService:
         name = f"s{number}"
@@ -165,7 +172,10 @@ class Composer:
         return FirstService(name=name, replicas=self._rng.randint(1, REPLICAS_MAX), node=self._node())
 
     def _draw_homes(self) -> tuple[SharedHome, ...]:
-        """Now and then some live behind routers that let computers meet; the founder's is always reachable."""
+        """Occasionally put some nodes behind NAT routers that allow hole punching.
+
+        The founder stays public.
+        """
         if self._rng.random() >= HOMES_SHARE or self._count < 3:
             return ()
         inside = self._some(self._nodes[1:])
@@ -173,7 +183,7 @@ class Composer:
         return tuple(SharedHome(nodes=tuple(names)) for names in (inside[:cut], inside[cut:]) if names)
 
     def _contributions(self) -> tuple[NodeGives, ...]:
-        """Now and then somebody gives less than everything; the first computer always gives all."""
+        """Occasionally limit a node's contribution. The first node always contributes everything."""
         return tuple(
             NodeGives(node=name, gives=self._gives_less())
             for name in self._nodes[1:]
@@ -206,7 +216,7 @@ class Composer:
             ),
         )
 
-    # -- choosing -------------------------------------------------------------------------------------------
+    # -- random choices -------------------------------------------------------------------------------------
 
     def _node(self) -> str:
         return self._rng.choice(self._nodes)
@@ -215,17 +225,19 @@ class Composer:
         return self._rng.choice(self._nodes + self._joiners)
 
     def _some(self, names: list[str]) -> list[str]:
-        """At least one of them, in their order."""
+        """Return a random non-empty subset of `names`, in their original order."""
         chosen = self._rng.sample(names, self._rng.randint(1, len(names)))
         return [name for name in names if name in chosen]
 
     def _lasts_s(self, mean_s: float = 8.0) -> float | None:
-        """How long a fault lasts: mostly a while, sometimes until the end."""
+        """Return a random fault duration in seconds, or occasionally None for a fault that lasts to
+        the end.
+        """
         if self._rng.random() < 0.12:
             return None
         return round(self._rng.expovariate(1 / mean_s) + 0.05, 2)
 
-    # -- computers ------------------------------------------------------------------------------------------
+    # -- hosts ----------------------------------------------------------------------------------------------
 
     def _power_off(self, at_s: float) -> list[Act]:
         return [acts.PowerOff(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s())]
@@ -252,7 +264,7 @@ class Composer:
         return [acts.Stop(at_s=at_s, node=self._any_node(), lasts_s=self._lasts_s(), keep_replicas=keep)]
 
     def _blackout(self, at_s: float) -> list[Act]:
-        """The power fails for many computers at once, and they come back one after the other."""
+        """Cut the power of several hosts at once, and restart each after a different delay."""
         return [
             acts.PowerOff(at_s=at_s, node=name, lasts_s=round(self._rng.uniform(1.0, 15.0), 2))
             for name in self._some(self._nodes)
@@ -309,15 +321,17 @@ class Composer:
         return [acts.Jump(at_s=at_s, node=node, seconds=seconds)]
 
     def _move(self, at_s: float) -> list[Act]:
-        """Always the same one: when two move while neither is on, no message can tell them where the other is."""
+        """Change one node's address, always the same node's: two nodes that move while offline cannot find
+        each other.
+        """
         if self._homes:
             return self._break_links(
                 at_s
-            )  # Who is behind a router may be able to reach nobody but the one that moves.
+            )  # A node behind NAT might know no public peer but the moving one.
         address = f"10.9.{self._rng.randint(0, 255)}.{self._rng.randint(1, 254)}:4000"
         return [acts.Move(at_s=at_s, node=self._mover, address=address)]
 
-    # -- wires ----------------------------------------------------------------------------------------------
+    # -- network --------------------------------------------------------------------------------------------
 
     def _cut(self, at_s: float) -> list[Act]:
         side = tuple(self._some(self._nodes + self._joiners))
@@ -404,7 +418,7 @@ class Composer:
                 seconds = round(rng.uniform(0.1, 8.0), 1)
                 return [acts.DetachEnvironments(at_s=at_s, node=when["node"], seconds=seconds)]
 
-    # -- people ---------------------------------------------------------------------------------------------
+    # -- member operations ----------------------------------------------------------------------------------
 
     def _create(self, at_s: float) -> list[Act]:
         name = f"s{len(self._services)}"
@@ -450,7 +464,7 @@ class Composer:
         return [acts.Leave(at_s=at_s, node=self._rng.choice(self._nodes[1:]), drain_s=drain_s)]
 
     def _join(self, at_s: float) -> list[Act]:
-        """One person, or a crowd within a second."""
+        """Let one node join, or several within one second."""
         room = NODES_IN_ALL_MAX - len(self._nodes) - len(self._joiners)
         joining: list[Act] = []
         for _ in range(min(room, self._rng.randint(1, CROWD_MAX))):
@@ -459,7 +473,7 @@ class Composer:
             later_s = min(round(at_s + self._rng.random(), 2), self._ends_s)
             gives = self._gives_less() if self._rng.random() < 0.2 else acts.Gives()
             own = self._rng.random() < 0.2
-            # A ticket names the inviter's address: it is no way in when the inviter is elsewhere by then.
+            # A join token contains the inviter's address, so it is useless if the inviter has moved.
             via = self._rng.choice([node for node in self._nodes if node != self._mover])
             joining.append(acts.Join(at_s=later_s, node=name, via=via, own=own, gives=gives))
         return joining
@@ -476,7 +490,7 @@ class Composer:
                 return [acts.NameAnObject(at_s=at_s, node=node, path=f"f{self._rng.randrange(4)}")]
 
     def _administer(self, at_s: float) -> list[Act]:
-        """One computer or member at most is taken out, for the same reason for which one disk at most is lost."""
+        """Draw a rename, role change or removal. A removal counts toward the limit of one lost disk."""
         node, by, kind = self._any_node(), self._node(), self._rng.randrange(5)
         out = kind >= 3 and not self._disks_lost and len(self._nodes) > 2 and node != "n0"
         match kind:
@@ -493,15 +507,19 @@ class Composer:
 
 
 def compose(seed: int) -> Scenario:
-    """The random scenario of a seed. Even seeds have the hashing election, odd ones contention."""
+    """Return the random scenario for a seed.
+
+    Even seeds use the hashing election, and odd seeds use contention.
+    """
     return Composer(seed).compose()
 
 
-# -- many of them ---------------------------------------------------------------------------------------------
+# -- running many seeds
+# ---------------------------------------------------------------------------------------
 
 
 class Seed(msgspec.Struct, frozen=True):
-    """One case: the random scenario of this seed, run with this seed."""
+    """An experiment case that generates a scenario from `seed` and runs it with the same seed."""
 
     seed: int
 
@@ -511,7 +529,7 @@ class Seed(msgspec.Struct, frozen=True):
 
 
 def run_seed(case: Seed) -> Outcome:
-    """Run one."""
+    """Generate and run the chaos scenario for the case's seed, and return its result."""
     before = gc.get_threshold()
     gc.set_threshold(*RARELY)
     try:
@@ -521,12 +539,14 @@ def run_seed(case: Seed) -> Outcome:
 
 
 def replay_command(seed: int) -> str:
-    """What a person types to see the same again."""
+    """Return the shell command that reruns the chaos scenario of this seed."""
     return f"{RUN} --seed {seed}"
 
 
 def summary(outcomes: Sequence[Outcome]) -> Table:
-    """What was run and found, by election and in all. Seconds are virtual."""
+    """Return run totals, violation counts and convergence times (virtual seconds), per election and
+    overall.
+    """
     elections = list(Election)
     rows = [
         _row(election.value, [one for one in outcomes if elections[one.seed % len(elections)] is election])
@@ -564,7 +584,7 @@ def _row(name: str, outcomes: list[Outcome]) -> tuple[str | int | float | None, 
 
 
 def acts_table(outcomes: Sequence[Outcome]) -> Table:
-    """How often each kind of act found something to do, and in how many scenarios."""
+    """Return how many times, and in how many scenarios, each kind of action had an effect."""
     counts: dict[str, int] = {}
     scenarios: dict[str, int] = {}
     for outcome in outcomes:
@@ -576,7 +596,9 @@ def acts_table(outcomes: Sequence[Outcome]) -> Table:
 
 
 def failures_table(outcomes: Sequence[Outcome]) -> Table:
-    """What went wrong: failures of one sort together, with the first seeds that show it."""
+    """Return the failures grouped by signature, each with its count and up to eight seeds that
+    reproduce it.
+    """
     sorts: dict[str, list[int]] = {}
     for outcome in outcomes:
         if outcome.failed:
@@ -585,16 +607,19 @@ def failures_table(outcomes: Sequence[Outcome]) -> Table:
     return Table("Failures", ("what", "times", "seeds"), rows)
 
 
-# -- reducing one ---------------------------------------------------------------------------------------------
+# -- shrinking a failure
+# --------------------------------------------------------------------------------------
 
 
 class Shrinking:
-    """One reduction of a scenario that fails to a small one that fails alike: what is left is what the failure needs.
+    """Shrinks a failing scenario to a small one that fails in the same way, using delta debugging.
 
-    Delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE 2002) over the acts,
-    patterns, contributions, services and changes of configuration; then computers, times and durations. A reduction shifts
-    what chance brings: it counts as failing when it fails with one of a few seeds. Invariant: `scenario` was seen to fail, with
-    `outcome`.
+    It removes actions, presence patterns, sites, contributions, services, nodes and configuration overrides,
+    and then simplifies times and durations. Any change shifts the random streams, so a candidate counts as
+    failing if it fails with one of a few seeds. `scenario` is always the smallest one seen to fail, and
+    `outcome` is its result.
+
+    Source: Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE 2002.
     """
 
     def __init__(
@@ -604,7 +629,13 @@ class Shrinking:
         runs_max: int = RUNS_MAX,
         progress: Progress = lambda runs, scenario: None,
     ) -> None:
-        """`outcome` is how `scenario` failed. `progress` hears (runs so far, the smallest scenario) now and then."""
+        """Prepare to shrink `scenario`, which failed with `outcome`, in at most `runs_max` runs.
+
+        `progress` is called with the run count and the new scenario whenever a smaller one is found.
+
+        Raises:
+            ValueError: `outcome` is not a failure.
+        """
         if not outcome.failed:
             raise ValueError("only what fails can be reduced")
         self.scenario = scenario
@@ -615,7 +646,9 @@ class Shrinking:
         self._wanted = signature(outcome)
 
     def run(self) -> Scenario:
-        """Reduce until nothing more can go, or the runs are used up."""
+        """Shrink until nothing more can be removed or the run limit is reached, and return the smallest
+        scenario.
+        """
         for _ in range(ROUNDS_MAX):
             before = self.scenario
             for name in ("acts", "presence", "homes", "contributions"):
@@ -631,7 +664,7 @@ class Shrinking:
         return self.scenario
 
     def _try(self, smaller: Scenario) -> bool:
-        """Whether it fails alike; then it is the smallest from now on."""
+        """Adopt `smaller` and return True if it fails in the same way as the original."""
         if smaller == self.scenario or next(problems_of(smaller), None) is not None:
             return False
         for seed in range(self.outcome.seed, self.outcome.seed + SEEDS_TRIED):
@@ -646,7 +679,7 @@ class Shrinking:
         return False
 
     def _reduce_tuple(self, name: str) -> None:
-        """Leave out as much of one list as can be, first in large parts, then one by one (ddmin)."""
+        """Remove as many items of the scenario's field `name` as possible, in ever smaller chunks (ddmin)."""
         size = len(getattr(self.scenario, name))
         while size:
             begin = 0
@@ -663,7 +696,7 @@ class Shrinking:
             self._try(replaced(self.scenario, services=services, acts=acts))
 
     def _drop_nodes(self) -> None:
-        """The last computer goes, and what is done to it; the services of its owner become the first one's."""
+        """Repeatedly remove the last node and its actions, moving its services to `n0`."""
         while self.scenario.nodes > 1:
             scenario = self.scenario
             last = f"n{scenario.nodes - 1}"
@@ -693,18 +726,23 @@ class Shrinking:
 
 
 def signature(outcome: Outcome) -> str:
-    """What failures must have in common to count as one: what was violated, or what raised; or that peace did not help."""
+    """Return the key by which the shrinker decides that two failures are the same.
+
+    All failures to converge share one key. Violations and crashes are compared by their failure signature.
+    """
     return outcome.verdict if outcome.verdict == "not consistent" else outcome.sort
 
 
 def replaced(scenario: Scenario, **changes: Any) -> Scenario:
-    """The scenario with other parts."""
+    """Return a copy of the scenario with the given fields replaced. Lists are converted to tuples."""
     whole = {name: tuple(value) if isinstance(value, list) else value for name, value in changes.items()}
     return msgspec.structs.replace(scenario, **whole)
 
 
 def simplifications(scenario: Scenario) -> Iterator[Scenario]:
-    """The same with usual lines, no changes, fewer replicas, and a shorter time."""
+    """Yield simpler variants: the default network, no config overrides, fewer replicas, or a shorter
+    timeline.
+    """
     yield replaced(scenario, line=HOME)
     yield replaced(scenario, config={})
     for number, service in enumerate(scenario.services):
@@ -720,12 +758,12 @@ def simplifications(scenario: Scenario) -> Iterator[Scenario]:
 
 
 def _without(shared: S, node: str) -> S:
-    """The pattern or home of the other computers."""
+    """Return a copy of the presence pattern or site without this node."""
     return msgspec.structs.replace(shared, nodes=tuple(name for name in shared.nodes if name != node))
 
 
 def _with(services: Sequence[FirstService], number: int, **changes: Any) -> list[FirstService]:
-    """The services with one of them changed."""
+    """Return a copy of the list in which the service at index `number` has the given changes."""
     changed = [*services]
     changed[number] = msgspec.structs.replace(changed[number], **changes)
     return changed
@@ -744,17 +782,18 @@ async def chaos(
         Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and failures.")
     ] = Path("colla-chaos"),
 ) -> None:
-    """Run random scenarios: everything fails, people do everything, then peace must make the group consistent again.
+    """Run random fault scenarios and check that the group stays safe and converges afterward.
 
-    Each seed composes one scenario of up to 8 computers and a minute of faults, even seeds with the hashing election, odd
-    ones with contention. Safety is checked after every step. Failures are written with their story and their scenario,
-    and `python -m lab run` runs one again and reduces it. Fails if anything was violated.
+    Each seed generates a scenario with up to 8 nodes and up to a minute of faults. Even seeds use the hashing
+    election, and odd seeds use contention. Safety is checked after every step. Each failure is saved with its
+    history and scenario, and `python -m lab run` can rerun and shrink it. Exits with an error if any scenario
+    fails.
     """
     await hunt(here, options, count, out, Hunt("chaos", compose, run_seed, summary))
 
 
 class Hunt(msgspec.Struct, frozen=True):
-    """One kind of random scenarios: how a seed is composed and run, and what is told of many."""
+    """A family of random scenarios: how to generate one from a seed, run it, and summarize many results."""
 
     name: str
     compose: Callable[[int], Scenario]
@@ -763,7 +802,13 @@ class Hunt(msgspec.Struct, frozen=True):
 
 
 async def hunt(here: Here, options: Options, count: int, out: Path, kind: Hunt) -> None:
-    """Run so many seeds, or what is left of them, and show what was found. Raises `CollaError("violated")`."""
+    """Run `count` seeds of a campaign, skipping those already done, then write and print the result tables.
+
+    Results, tables and failure reports go into the directory `out`.
+
+    Raises:
+        CollaError: `violated` if any scenario failed.
+    """
 
     def note_failure(case: Seed, result: Outcome) -> None:
         if result.failed:
@@ -825,10 +870,10 @@ async def run(
         ),
     ] = None,
 ) -> None:
-    """Run one scenario and tell what happened.
+    """Run one scenario and print what happened.
 
-    A scenario says which computers there are, which services, what happens when, and how soon the group must be
-    consistent again. The same scenario and seed always go the same way. Fails if something was violated.
+    A scenario defines the nodes, the services, the timed faults, and how soon the group must converge. The
+    same scenario and seed always give the same run. Exits with an error if the scenario fails.
     """
     scenario = compose(seed) if file is None else load_scenario(file)
     replay = replay_command(seed) if file is None else f"{RUN} {file} --seed {seed}"
@@ -888,7 +933,7 @@ def _write(here: Here, scenario: Scenario, target: Path) -> None:
 
 
 def add(app: typer.Typer) -> None:
-    """Declare these commands."""
+    """Register the `run` and `chaos` commands."""
     declare(
         app,
         "run master-dies.toml --seed 3",

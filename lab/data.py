@@ -1,7 +1,7 @@
-"""Services that keep data, on whole cores: random faults aimed at the pen, and how long a death keeps people waiting.
+"""Experiments on stateful services: random faults aimed at primary election, and failover time.
 
-make chaos-volumes ARGS="--count 20000 --budget 1h"
-python -m lab failover
+    make chaos-volumes ARGS="--count 20000 --budget 1h"
+    python -m lab failover
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ BLOWS_WEIGHTS: dict[Blow, int] = {
     "full-disk": 1,
 }
 SPANS_WEIGHTS = {(0.0, 0.1): 2, (0.1, 3.0): 3, (3.0, 6.0): 4, (9.5, 12.0): 1}
-"""From one fault to the next: at once, within the lease, while the pen passes, while the silent lose their votes."""
+"""The weighted ranges of seconds between faults: at once, within the lease, during failover, and while
+unreachable voters are being removed.
+"""
 HASTY: dict[str, float | int] = {
     "presence.silence_s": 1.5,
     "presence.refutation_s": 0.3,
@@ -51,23 +53,30 @@ HASTY: dict[str, float | int] = {
     "keeping.gather_s": 5.0,
     "keeping.trouble_s": 3.0,
 }
-"""Safety rests on none of these. Groups that give each other up before a lease ends change pens and seats far more often."""
+"""Timeouts that safety must not depend on.
+
+When nodes declare each other offline before a lease expires, primaries and voter sets change far more often.
+"""
 HASTY_SPANS_WEIGHTS = {(0.0, 0.1): 2, (0.1, 2.5): 4, (2.5, 5.0): 4}
 SEEDS_OF_A_GROUP = 10
-"""So many seeds begin with the same group, which a hunt forms once for all of them."""
+"""This many consecutive seeds share one initial group, so that a campaign forms it only once."""
 LAST_FAULT_S = 13.0
 WHOLE_EVERY = 25
-"""One group in so many goes on until everything else in the group is consistent too."""
+"""One group in this many also runs the checks that are not about volumes."""
 STARTS_IN_HALF_A_SECOND = Behaviour(prepare_s=0.05, ready_s=0.45, jitter=0.0)
 
 
 def writes_of(seed: int) -> Writes:
-    """Of every three groups two are `consistent`."""
+    """Return the volume consistency mode for a seed: `consistent` for two groups in three, otherwise
+    `available`.
+    """
     return "available" if seed // SEEDS_OF_A_GROUP % 3 == 2 else "consistent"
 
 
 def beginning(number: int) -> Scenario:
-    """That group with its service, before anything happens."""
+    """Return the scenario, without actions, that defines the initial group with this number and its
+    service.
+    """
     rng = Random(f"data/group/{number}")
     count = rng.choices([*NODES_WEIGHTS], [*NODES_WEIGHTS.values()])[0]
     service = FirstService(
@@ -93,7 +102,11 @@ def beginning(number: int) -> Scenario:
 
 
 class Composer:
-    """Draws one short scenario. Faults fall on who matters, at the moments that matter; one disk at most is lost."""
+    """Generates one short random scenario for a stateful service.
+
+    Faults mostly target the primary and the most recent standby, often in the middle of a failover. At most
+    one disk is lost.
+    """
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"data/{seed}")
@@ -103,7 +116,7 @@ class Composer:
         self._disk_lost = False
 
     def compose(self) -> Scenario:
-        """The scenario of this seed."""
+        """Return the scenario for this generator's seed. Call it only once per generator."""
         rng = self._rng
         rare = (self._wires, self._slowness, self._politeness, self._person, self._lost_disk, self._program)
         draws: list[Callable[[float], list[AnyAct]]] = [self._blow, self._ambush]
@@ -135,7 +148,7 @@ class Composer:
         return [acts.blow(self._kind(), self._who(), at_s, self._lasts_s())]
 
     def _ambush(self, at_s: float) -> list[AnyAct]:
-        """One blow, and another in the midst of what it sets going."""
+        """Draw one fault, and a second one that is triggered during the failover that the first may cause."""
         rng = self._rng
         moment = rng.choice((*get_args(Moment), "vote", "vote", "vote"))
         ambush = acts.Ambush(
@@ -152,7 +165,7 @@ class Composer:
         return [acts.PowerOff(at_s=at_s, node=node, lasts_s=self._span_s()) for node in self._nodes]
 
     def _lag(self, at_s: float) -> list[AnyAct]:
-        """A seat falls behind, and then the writer goes."""
+        """Let a volume replica fall behind, and then fail the primary."""
         later_s = round(at_s + self._rng.uniform(0.2, 3.0), 3)
         return [
             acts.LoseSegments(
@@ -230,12 +243,12 @@ class Composer:
 
 
 def scenario_of(seed: int) -> Scenario:
-    """The random scenario of a seed."""
+    """Return the random scenario for a seed, in which clients write to a stateful service during faults."""
     return Composer(seed).compose()
 
 
 def run_seed(case: Seed) -> Outcome:
-    """Run one."""
+    """Generate and run the volume scenario for the case's seed, and return its result."""
     return _play(Play(scenario_of(case.seed), case.seed), case)
 
 
@@ -252,11 +265,14 @@ def _formed(number: int) -> Play:
 
 
 def fork_seed(case: Seed) -> Outcome:
-    """The same as `run_seed`, in a copy of this process in which the group is formed already. Only where no threads run."""
+    """Run the case like `run_seed`, but in a forked process that reuses an already formed group.
+
+    This is safe only in a process without other threads.
+    """
     try:
         play = _formed(case.seed // SEEDS_OF_A_GROUP)
     except AssertionError:
-        return run_seed(case)  # It fails again, and tells how.
+        return run_seed(case)  # The failure repeats there and is reported.
     context = multiprocessing.get_context("fork")
     answer, telling = context.Pipe(duplex=False)
 
@@ -274,7 +290,9 @@ def fork_seed(case: Seed) -> Outcome:
 
 
 def summary(outcomes: Sequence[Outcome]) -> Table:
-    """What was run and found, by the kind of writes with which the service began. Seconds are virtual."""
+    """Return run totals, failure counts and recovery times (virtual seconds), per initial consistency
+    mode.
+    """
     rows = []
     for name in (*get_args(Writes), "both"):
         some = [one for one in outcomes if name in ("both", writes_of(one.seed))]
@@ -289,11 +307,12 @@ def summary(outcomes: Sequence[Outcome]) -> Table:
     return Table("Data", (*columns, "peace after s, p50", "p99", "max"), tuple(rows))
 
 
-# -- how long a death keeps people waiting --------------------------------------------------------------------
+# -- failover time
+# --------------------------------------------------------------------------------------------
 
 
 class Death(msgspec.Struct, frozen=True):
-    """One case: the writer's computer of three to five loses its power and its disk."""
+    """An experiment case in which the primary, one of three to five nodes, loses its power and its disk."""
 
     writes: Writes
     seed: int
@@ -304,7 +323,14 @@ class Death(msgspec.Struct, frozen=True):
 
 
 def failover_s(case: Death) -> float:
-    """From the death until a write is confirmed again, and every computer that is left knows where to ask."""
+    """Destroy the primary, and return the virtual seconds until the service is available again.
+
+    The service is available when a new write is confirmed and every surviving node knows the new primary's
+    location.
+
+    Raises:
+        SimulationFailedError: Failover took over 60 seconds, or a confirmed write was lost.
+    """
     scenario = Scenario(
         nodes=3 + case.seed % 3,
         election=list(Election)[case.seed % 2],
@@ -343,10 +369,11 @@ Count = Annotated[int, typer.Option("--count", min=1, help="How many seeds, begi
 
 
 async def data(here: Here, options: Options, count: Count = 200, out: Out = Path("colla-chaos/data")) -> None:
-    """Run random scenarios in which people write into a service while its computers fail.
+    """Run random scenarios in which clients write to a stateful service while its nodes fail.
 
-    Each seed composes up to half a minute of faults for two to five computers. No confirmed note may be lost, and after peace
-    there must be one pen and equal seats within a minute. Called again, it goes on where it stopped.
+    Each seed generates up to half a minute of faults for two to five nodes. No confirmed write may be lost.
+    Within a minute after the faults end, there must be one primary and the volume replicas must be in sync.
+    Running the command again resumes where it stopped.
     """
     await hunt(here, options, count, out, Hunt("data", scenario_of, fork_seed, summary))
 
@@ -354,9 +381,9 @@ async def data(here: Here, options: Options, count: Count = 200, out: Out = Path
 async def failover(
     here: Here, options: Options, count: Count = 200, out: Out = Path("colla-chaos/data")
 ) -> None:
-    """Measure the virtual seconds from the death of a writer's computer until people can write again.
+    """Measure the virtual seconds from the loss of a primary until clients can write again.
 
-    The program starts in half a second. Each seed is run with both kinds of writes.
+    The simulated program takes half a second to start. Each seed runs in both consistency modes.
     """
     seeds = range(options.seed, options.seed + count)
     cases = [Death(writes, seed) for writes in get_args(Writes) for seed in seeds]
@@ -373,6 +400,6 @@ async def failover(
 
 
 def add(app: typer.Typer) -> None:
-    """Declare these commands."""
+    """Register the `volumes` and `failover` commands."""
     declare(app, "data", "data --count 20000 --budget 1h")(data)
     declare(app, "failover", "failover --count 1000")(failover)

@@ -1,15 +1,17 @@
-"""Many cases through an executor, each result kept as soon as it is there: an experiment that can be broken off and resumed.
+"""Runs the cases of an experiment in parallel and saves each result at once, so that a run can be resumed.
 
-A *case* is a frozen struct with a `key` that names it among all cases of the experiment; `execute` turns it into a
-result, a frozen struct too, and depends on nothing but the case. Results are appended to a file of JSON lines, one
-after the other, and flushed to the disk; its first line says which experiment, program and parameters made them.
+A *case* is a frozen struct whose `key` is unique in the experiment. `execute` maps it to a result, also a
+frozen struct, and may depend on nothing else. Results are appended to a JSON Lines file and synced to disk.
+The file's first line identifies the experiment, the program version and the parameters.
 
-Invariants: a case whose result is in the file is not run again; a file of other parameters or of another program is
-refused, never mixed; a line that was cut off while it was written counts for nothing; results are handed back in the
-order of the cases, so that nothing depends on the number of processes or on who was faster.
+Invariants:
+- A case whose result is in the file is not run again.
+- A file from other parameters or another program version is rejected, so results are never mixed.
+- A partially written last line is ignored.
+- Results are returned in case order, regardless of the number of processes or their timing.
 
-A command of the lab hands its cases to `carry_out`, which gives every experiment the same `Options`, says how far it is, and
-ends in order at Ctrl-C: the experiment runs in a thread of its own, its cases in processes.
+Lab commands call `run_experiment`, which adds the common options, progress output and clean Ctrl-C handling.
+It coordinates from a thread and runs the cases in worker processes.
 """
 
 from __future__ import annotations
@@ -40,20 +42,22 @@ from colla.model.errors import CollaError
 from lab.results import Table
 
 LOOK_EVERY_S = 0.2
-"""How often it looks whether it should stop, while cases run."""
+"""How often the coordinator checks for a stop request while cases run, in seconds."""
 AHEAD = 2
-"""Cases handed out per process: one runs, one waits, so that no process is ever idle and stopping is quick."""
+"""The cases submitted per worker: one running and one queued, so that no worker idles and stopping is
+quick.
+"""
 SAY_EVERY_S = 30.0
-"""In a pipe, how often a long experiment says how far it is."""
+"""The seconds between progress lines when the output is not a terminal."""
 PANEL = "Running"
 
 ROOT = Path(colla.__file__).parent
 PROGRAM_PARTS = (ROOT / "model", ROOT / "core", ROOT / "sim", Path(__file__).parent)
-"""What decides the outcome of a simulation; another text of any of it is another program."""
+"""The sources that determine simulation results. Any change to them changes the program version."""
 
 
 class Case(Protocol):
-    """What an experiment runs: a frozen struct that can be sent to another process."""
+    """One unit of work in an experiment: a frozen, picklable struct with a unique `key`."""
 
     @property
     def key(self) -> str: ...
@@ -64,7 +68,10 @@ R = TypeVar("R")
 
 
 class Heading(msgspec.Struct, frozen=True):
-    """The first line of a file of results. `parameters`: all that decides a result besides its case."""
+    """The first line of a result file.
+
+    `parameters` holds everything besides the case that affects a result.
+    """
 
     experiment: str
     program: str
@@ -72,19 +79,22 @@ class Heading(msgspec.Struct, frozen=True):
 
 
 class Line(msgspec.Struct, frozen=True):
-    """Any other line."""
+    """A line of a result file after the header: a case's key and its encoded result."""
 
     key: str
     result: msgspec.Raw
 
 
 class Outcome(msgspec.Struct, Generic[C, R], frozen=True):
-    """What came out, in the order of the cases. `missing` cases were not run: the budget ended, or it was stopped."""
+    """The (case, result) pairs of an experiment, in case order.
+
+    `missing` counts the cases that did not run because the time budget ended or the run was stopped.
+    """
 
     results: tuple[tuple[C, R], ...]
     missing: int
     resumed: int
-    """Results that an earlier run had left in the file."""
+    """The number of results that were reused from an earlier run."""
     took_s: float
 
     @property
@@ -94,7 +104,9 @@ class Outcome(msgspec.Struct, Generic[C, R], frozen=True):
 
 @cache
 def program_version() -> str:
-    """The version of colla and the first digits of a hash over the sources that decide a simulation."""
+    """Return colla's version followed by a short hash of the source files that determine simulation
+    results.
+    """
     hasher = blake3()
     for part in PROGRAM_PARTS:
         for source in sorted(part.rglob("*.py")):
@@ -104,12 +116,21 @@ def program_version() -> str:
 
 
 def heading(experiment: str, parameters: msgspec.Struct | dict[str, Any]) -> Heading:
-    """The heading of an experiment of this program."""
+    """Return the result file header for the named experiment, its parameters and the current program
+    version.
+    """
     return Heading(experiment, program_version(), msgspec.to_builtins(parameters))
 
 
 class ResultFile(Generic[R]):
-    """A file of results; None as path keeps them in memory only. Raises `CollaError` as `conduct`."""
+    """An append-only JSON Lines file of experiment results. With `path` None, results stay in memory.
+
+    Opening it loads the existing results into `results`.
+
+    Raises:
+        CollaError: `results_differ` if the file has another header, or `results_unreadable` if it is
+            malformed.
+    """
 
     def __init__(self, path: Path | None, heading: Heading, result_type: type[R]) -> None:
         self.results: dict[str, R] = {}
@@ -126,7 +147,7 @@ class ResultFile(Generic[R]):
             self._write(heading)
 
     def _read(self, path: Path, heading: Heading, result_type: type[R]) -> int:
-        """Take what is there; returns the length of the lines that are whole."""
+        """Load the existing results, and return the length in bytes of the complete lines."""
         content = path.read_bytes()
         whole = content[: content.rfind(b"\n") + 1]
         lines = whole.splitlines()
@@ -146,7 +167,7 @@ class ResultFile(Generic[R]):
         return len(whole)
 
     def append(self, key: str, result: R) -> None:
-        """Keep a result; it is on the disk when this returns."""
+        """Store the result of the case `key`. It is synced to disk when this returns."""
         self.results[key] = result
         if self._file is not None:
             self._write({"key": key, "result": result})
@@ -162,7 +183,7 @@ class ResultFile(Generic[R]):
 
 
 def _check(path: Path, found: Heading, wanted: Heading) -> None:
-    """Raises `CollaError` with everything that differs."""
+    """Raise `CollaError("results_differ")`, listing every difference, unless the two headers match."""
     differences = []
     if found.experiment != wanted.experiment:
         differences.append(f"experiment {found.experiment} (now {wanted.experiment})")
@@ -194,15 +215,19 @@ def conduct(
     on_result: Callable[[C, R], None] = lambda case, result: None,
     stop: Callable[[], bool] = lambda: False,
 ) -> Outcome[C, R]:
-    """Run all cases that have no result yet.
+    """Run every case that has no result in the file at `path` yet, and return all results.
 
-    `execute` is a function of a module, since it is sent to other processes. `processes` (all cores) and `budget_s`
-    bound what is used: when the time is over no more cases begin, and what runs is finished. `executor` replaces the
-    pool of processes. `progress` hears (done, total) at the beginning and after each result. When `stop` turns true,
-    what runs is broken off at once.
-
-    Raises `CollaError`: `results_differ` and `results_unreadable` for a file that cannot be gone on with,
-    `case_failed` with the key of a case whose execution raised.
+    Args:
+        execute: Computes a case's result. It must be a module-level function, because it is sent to other
+            processes.
+        processes: The number of worker processes, by default one per core.
+        executor: Replaces the process pool.
+        budget_s: After this many seconds no new case starts, but running cases finish.
+        progress: Called with (done, total) at the start and after each result.
+        stop: Polled regularly. When it returns True, running cases are aborted.
+    Raises:
+        CollaError: `results_differ` or `results_unreadable` if the file cannot be resumed, or `case_failed`
+            if a case raised an exception or its process died.
     """
     began_s = time.monotonic()
     count = processes or os.cpu_count() or 1
@@ -235,7 +260,9 @@ def _each(
     until_s: float,
     stop: Callable[[], bool],
 ) -> Iterator[tuple[C, R]]:
-    """Results as they come, with at most `ahead` cases handed out at any time."""
+    """Yield each case with its result as it completes, with at most `in_flight_max` cases submitted at a
+    time.
+    """
     running: dict[Future[R], C] = {}
     while True:
         over = time.monotonic() >= until_s
@@ -268,12 +295,12 @@ def _each(
 
 @contextmanager
 def _pool(given: Executor | None, processes: int) -> Iterator[Executor]:
-    """The executor that was given, or processes of our own, which are gone at the end however it comes."""
+    """Yield the given executor, or a new process pool that is terminated on any exit."""
     if given is not None:
         yield given
         return
     before = multiprocessing.active_children()
-    # Fresh interpreters: forking beside the thread of a progress bar could copy a lock that is held.
+    # Spawn instead of forking, because a fork could copy a lock that the progress bar's thread holds.
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(processes, mp_context=context, initializer=_ignore_interrupt)
     try:
@@ -285,7 +312,7 @@ def _pool(given: Executor | None, processes: int) -> Iterator[Executor]:
 
 
 def _end(pool: ProcessPoolExecutor, before: list[Any]) -> None:
-    """What still runs is of no use to anybody: results are taken before it comes to this."""
+    """Terminate the pool's workers. All wanted results have been collected by now."""
     for process in multiprocessing.active_children():
         if process not in before:
             process.terminate()
@@ -293,7 +320,7 @@ def _end(pool: ProcessPoolExecutor, before: list[Any]) -> None:
 
 
 def _ignore_interrupt() -> None:
-    """Ctrl-C reaches all processes of the terminal; the first one decides."""
+    """Ignore Ctrl-C in a worker, so that only the parent process handles it."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
@@ -309,7 +336,7 @@ def _seconds(text: str) -> float:
 
 @dataclass(frozen=True)
 class Options:
-    """What every experiment can be told."""
+    """The command-line options that all experiments share."""
 
     seed: Annotated[
         int, typer.Option("--seed", help="All randomness comes from it.", rich_help_panel=PANEL)
@@ -346,7 +373,11 @@ async def carry_out(
     path: Path,
     on_result: Callable[[C, R], None] = lambda case, result: None,
 ) -> Outcome[C, R]:
-    """`conduct` the cases for a command, and show how far it is. `what` names them all. Raises `CollaError` as it does."""
+    """Run cases for a lab command, with progress output and Ctrl-C handling, and return their results.
+
+    `label` names the cases in progress messages, and `path` is the result file. Raises `CollaError` as
+    `run_cases` does.
+    """
     stopped = threading.Event()
 
     def run(progress: Callable[[int, int], None]) -> Outcome[C, R]:
@@ -382,7 +413,7 @@ async def carry_out(
 
 
 class _Teller:
-    """Says how far an experiment is: on a terminal always, in a pipe now and then."""
+    """Reports an experiment's progress: continuously on a terminal, and periodically otherwise."""
 
     def __init__(self, here: Here, what: str, line: Progress) -> None:
         self._here = here
@@ -406,7 +437,9 @@ class _Teller:
 
 
 def show(here: Here, tables: Mapping[str, Table]) -> None:
-    """Show tables: as JSON for programs; in a pipe each line begins with the name of its table."""
+    """Print named tables as JSON, as formatted tables on a terminal, or as rows prefixed with the name in a
+    pipe.
+    """
     if here.out.json:
         here.out.answer({name: table.builtins() for name, table in tables.items()})
         return
@@ -418,7 +451,7 @@ def show(here: Here, tables: Mapping[str, Table]) -> None:
 
 
 def declare(app: typer.Typer, *examples: str) -> Callable[[Body], Body]:
-    """Declare a command of the lab."""
+    """Return a decorator that registers a lab command with the given usage examples."""
     return command(
         app, "Commands", shared=("json",), examples=tuple(f"python -m lab {each}" for each in examples)
     )

@@ -1,14 +1,18 @@
-"""Who belongs, under partitions: a world of nodes that only keep records, with many changes of the membership at once.
+"""Randomized simulation of membership: many concurrent membership changes under network partitions.
 
-Each node has the mechanisms of a real one (records, sessions, membership, admission's settling and inheriting), joined as the
-router joins them, and speaks through the real codec. Links cost no time: a session is held to its end, news reach whom they
-reach, or nobody on the other side of a partition. People mostly do what their program lets them do; some write what they
-may not, with a past that they chose, or go on after they were removed.
+Each node runs the real records, anti-entropy, membership and admission code, and messages pass through the
+real codec. Links have no latency: an anti-entropy session runs to completion, gossip reaches a random subset
+of nodes, and nothing crosses a partition. Most operations are honest. Byzantine ones write records without
+permission, forge their causal past, or continue after a removal.
 
-At the end all meet until all hold the same. Then every node must have the same membership, of everybody and of every record's
-writer; so must a newcomer who gets the records in any order; the slow twin (`membership_twin`) agrees; there is an
-administrator; nothing of a removed member or computer counts beyond what all who removed it had seen; no settled ticket has more
-holders than uses; and what a node wrote with its program's leave was valid in its own eyes at once.
+At the end all nodes synchronize, and these invariants are checked:
+- All nodes agree on the membership and on the writer of every record, and so does a newcomer that receives
+  the records in any order.
+- The reference implementation (`lab/membership_reference.py`) gives the same verdicts.
+- The group has an administrator.
+- No record of a removed member or node counts beyond what all its removers had seen.
+- No settled join token has more holders than uses.
+- An honestly written record was immediately valid on the node that wrote it.
 """
 
 from __future__ import annotations
@@ -67,24 +71,27 @@ from lab.results import Table
 TOPICS = (TOPIC_MEMBERSHIP, TOPIC_CATALOGUE)
 NODES_MAX = 9
 ROUNDS_MAX = 30
-"""Of meetings at the end; every round may make somebody settle a ticket or inherit."""
+"""The most synchronization rounds.
+
+Each round can cause new records, which settle a join token or appoint an administrator.
+"""
 WALL_S = 1_800_000_000.0
 NO_MEMBER = MemberId(b"")
 FACTS_FOR_TWIN_MAX = 60
-"""The twin takes the cube of that."""
+"""The most facts that the reference implementation checks, because its cost is cubic in their number."""
 TWIN_EVERY = 4
-"""The twin takes as long as all the rest."""
+"""Only one seed in this many uses the reference implementation, which takes as long as everything else."""
 ORDERS = 3
-"""In so many random orders a newcomer gets the records."""
+"""The number of random orders in which a newcomer receives the records."""
 
 
 class Case(msgspec.Struct, frozen=True):
-    """One world."""
+    """An experiment case: one random membership simulation of `steps` operations."""
 
     seed: int
     steps: int = 60
     lawless: float = 0.2
-    """How often somebody does what its program would refuse."""
+    """The probability that an operation ignores the rules that an honest node enforces."""
     twin: bool = True
 
     @property
@@ -93,7 +100,7 @@ class Case(msgspec.Struct, frozen=True):
 
 
 class Person:
-    """One node with its member."""
+    """One node of a membership simulation, with its member's key and its side of the partition."""
 
     def __init__(self, world: MembershipWorld, name: str, secret: SecretKey, member: SecretKey) -> None:
         self.world = world
@@ -117,7 +124,7 @@ class Person:
         return self.membership.node(self.id) is not None
 
     def look(self) -> None:
-        """Records may have changed: what the router does then."""
+        """Recompute the membership after records changed, as the core's event router does."""
         for _ in range(ROUNDS_MAX):
             if not self.membership.refresh():
                 break
@@ -125,7 +132,7 @@ class Person:
         self.drain()
 
     def write(self, body: Body) -> Record:
-        """Write a membership record, whether it may or not."""
+        """Write a membership record without checking that this node is allowed to."""
         return self.keep(TOPIC_MEMBERSHIP, key_of(body), encode_body(body))
 
     def keep(self, topic: str, key: Key, body: bytes) -> Record:
@@ -135,7 +142,7 @@ class Person:
         return records[0]
 
     def drain(self) -> list[tuple[NodeId, Message]]:
-        """What it wants to say. Its disk is always fast."""
+        """Return the node's outgoing (recipient, message) pairs, and complete its disk writes immediately."""
         said = []
         for effect in self.core.outbox.drain():
             match effect:
@@ -152,7 +159,7 @@ class Person:
 
 
 class MembershipWorld:
-    """The people, who reaches whom, and what happens."""
+    """One membership simulation: its nodes, the current partition, and the random operations."""
 
     def __init__(self, case: Case) -> None:
         begin_sharing()
@@ -166,7 +173,9 @@ class MembershipWorld:
         self.partitions = 0
         self.problems: list[str] = []
         self.ended: list[tuple[bytes, dict[bytes, int]]] = []
-        """What honest removers had seen: (the act's record, the highest number of each log that it ends)."""
+        """For each honest removal, its record's digest and the highest number that the remover held of each
+        affected log.
+        """
         member, node = self.key(), self.key()
         founded = found("club", Election.HASHING, member, node, "m0", "n0", self.rng, self.now)
         self.group: GroupId = founded.group
@@ -178,17 +187,17 @@ class MembershipWorld:
     def key(self) -> SecretKey:
         return SecretKey(self.rng.randbytes(32))
 
-    # -- what happens ---------------------------------------------------------------------------------------
+    # -- operations -----------------------------------------------------------------------------------------
 
     def play(self) -> None:
-        """A few people come, then everything at once."""
+        """Admit a few initial members, and then perform the case's random operations."""
         for _ in range(self.rng.randint(3, 5)):
             self.invite(self.people[0], self.rng.choice((Role.MEMBER, Role.ADMINISTRATOR)))
             self.meet_all()
             self.join(self.tickets[-1])
         self.meet_all()
         for _ in range(self.case.steps):
-            # Clocks differ, by more than anything lasts here.
+            # Wall clocks differ by more than the duration of the whole run.
             self.now = Instant(self.now.boot_s + 1.0, WALL_S + self.rng.uniform(0.0, 100.0))
             self.step()
 
@@ -227,7 +236,9 @@ class MembershipWorld:
                 pass
 
     def meet(self, one: Person, other: Person, anyhow: bool = False) -> None:
-        """A session, if they reach each other and each lets the other in."""
+        """Run an anti-entropy session between two nodes if they are connected and accept each other, or if
+        `force` is set.
+        """
         welcome = (
             one.membership.node(other.id) is not None and other.membership.node(one.id) is not None
         ) or self.rng.random() < self.case.lawless / 2
@@ -246,7 +257,7 @@ class MembershipWorld:
         other.look()
 
     def tell_news(self) -> None:
-        """A recent record reaches some of those that its author reaches, ahead of what came before it."""
+        """Deliver a recent record to some nodes on its author's side, possibly ahead of its predecessors."""
         if not self.written:
             return
         author, record = self.rng.choice(self.written[-6:])
@@ -288,12 +299,14 @@ class MembershipWorld:
         self.tickets.append(read_ticket(invitation.text))
 
     def join(self, ticket: TicketText, lawless: bool = False) -> None:
-        """Somebody new is let in by somebody, if that one's program does it."""
+        """Let a new node redeem the join token at a random node, which checks it unless `byzantine`
+        is set.
+        """
         by = self.rng.choice(self.people)
         joiner = Person(self, f"n{len(self.people)}", self.key(), self.key())
         joiner.side = by.side
         claim = ticket.claim(joiner.id, joiner.name, joiner.member, f"m{len(self.people)}")
-        if self.rng.random() < 0.9:  # Earlier versions do not sign it.
+        if self.rng.random() < 0.9:  # Earlier versions do not sign the claim.
             claim = consent(self.group, claim, joiner.core.identity.secret)
         verdict = judge_join(by.membership, claim, joiner.id, MembershipConfig(), self.now)
         guest = by.membership.role(by.membership.owner_of(by.id) or NO_MEMBER) in (None, Role.GUEST)
@@ -309,7 +322,9 @@ class MembershipWorld:
         self.people.append(joiner)
 
     def act(self, person: Person, lawless: bool) -> None:
-        """Give a role, remove, retire, revoke or leave."""
+        """Perform a random administrative operation: change a role, remove a member or node, revoke a token,
+        or leave.
+        """
         members = person.membership.members()
         nodes = person.membership.nodes()
         if not members or not nodes:
@@ -347,15 +362,15 @@ class MembershipWorld:
             self.problems.append(f"{person.name} was allowed to write {kind} and holds it for void itself")
 
     def note_end(self, person: Person, record: Record, body: Removed | Retired) -> None:
-        """Remember what the remover's disk held of the logs that it ended."""
+        """Record how far the remover had seen the logs of the nodes that it removed."""
         ended = person.membership.nodes_of(body.member) if isinstance(body, Removed) else (body.node,)
         held = dict(person.core.book.highest_of(ended))
         if person.id in ended:
-            held[log_name(record.log)] = record.number - 1  # The last word itself came after it looked.
+            held[log_name(record.log)] = record.number - 1  # Exclude the departure record itself.
         self.ended.append((record.digest, held))
 
     def lawless_body(self, person: Person, member: MemberId, node: NodeId) -> Body:
-        """What no honest program writes: without the right to it, with a past and a view of its own choice."""
+        """Return an unauthorized role change or removal, with a freely chosen causal past and log cutoffs."""
         heads = person.membership.heads()
         everything = sorted(fact.record.digest for fact in person.membership.acts())
         past = self.rng.choice((heads, (), tuple(self.rng.sample(everything, len(everything) // 2))))
@@ -380,7 +395,9 @@ class MembershipWorld:
                 return
 
     def steal(self, thief: Person, victim: Person) -> None:
-        """A member claims another one's computer for itself, with a ticket and a stamp of its own making."""
+        """Let `thief` claim the victim's node for its own member, using a forged join token and a backdated
+        timestamp.
+        """
         owner = thief.membership.owner_of(thief.id)
         if owner is None or thief is victim:
             return
@@ -391,10 +408,12 @@ class MembershipWorld:
         thief.write(Admitted(claim, self.now.wall_s, thief.membership.heads()))
         self.now = now
 
-    # -- the end --------------------------------------------------------------------------------------------
+    # -- final synchronization ------------------------------------------------------------------------------
 
     def meet_all(self) -> None:
-        """Everybody meets everybody until nothing is new to anybody."""
+        """Synchronize all nodes in a ring until they hold the same records, and record a problem if they
+        never do.
+        """
         for _ in range(ROUNDS_MAX):
             for one, other in zip(self.people, [*self.people[1:], self.people[0]], strict=True):
                 self.meet(one, other, anyhow=True)
@@ -403,27 +422,28 @@ class MembershipWorld:
         self.problems.append("the nodes do not come to hold the same records")
 
 
-# -- what it must have kept to ---------------------------------------------------------------------------------
+# -- invariants
+# -----------------------------------------------------------------------------------------------
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """What came of a world. `problems` is empty when all promises were kept."""
+    """The statistics of one membership simulation. `problems` is empty if all invariants held."""
 
     seed: int
     nodes: int
     records: int
     acts: int
     void: int
-    """Membership records that do not count in the end."""
+    """The number of membership records that are invalid at the end."""
     ended: int
-    """Computers whose records count up to some number only."""
+    """The number of removed nodes, whose records count only up to a cutoff."""
     partitions: int
     twin: bool
     problems: tuple[str, ...]
 
 
 def run(case: Case) -> Findings:
-    """Play one world and check it."""
+    """Run one membership simulation, synchronize all nodes, and check the invariants."""
     world = MembershipWorld(case)
     world.play()
     world.meet_all()
@@ -431,7 +451,7 @@ def run(case: Case) -> Findings:
 
 
 def check(world: MembershipWorld) -> Findings:
-    """Look whether all promises were kept."""
+    """Check every membership invariant on a fully synchronized simulation, and return the result."""
     book, membership = world.people[0].core.book, world.people[0].membership
     records = book.all_records(TOPIC_MEMBERSHIP)
     everything = (*records, *book.all_records(TOPIC_CATALOGUE))
@@ -464,7 +484,9 @@ def check(world: MembershipWorld) -> Findings:
 
 
 def what_one_sees(membership: Membership, records: Sequence[Record]) -> object:
-    """All that others ask of a membership."""
+    """Return a comparable summary of a membership: members, nodes, join tokens and the writer of each
+    record.
+    """
     tickets = [
         (author, ticket, standing.admitted, standing.holders)
         for author, ticket, standing in membership.tickets()
@@ -482,7 +504,7 @@ def what_one_sees(membership: Membership, records: Sequence[Record]) -> object:
 
 
 class _Held:
-    """Records in the order in which they came."""
+    """A minimal record store that returns records in arrival order."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -494,7 +516,7 @@ class _Held:
 def _all_see_the_same(
     world: MembershipWorld, records: Sequence[Record], everything: Sequence[Record]
 ) -> list[str]:
-    """Every node, and newcomers who got the records in some order and looked now and then."""
+    """Check that all nodes agree, including newcomers that receive the records in random orders."""
     views = {person.name: what_one_sees(person.membership, everything) for person in world.people}
     for number in range(ORDERS):
         order = list(records)
@@ -540,7 +562,7 @@ def _administrator_is_there(membership: Membership) -> list[str]:
 
 
 def _ends(judging: Judging, membership: Membership) -> dict[NodeId, list[dict[bytes, int]]]:
-    """For each computer that is out what those who removed it had seen of its logs."""
+    """Return, for each removed node, how far each of its removers had seen its logs."""
     ends: dict[NodeId, list[dict[bytes, int]]] = {}
     for place, fact in enumerate(judging.facts):
         if judging.verdicts[place] and isinstance(fact.body, Removed | Retired):
@@ -552,7 +574,9 @@ def _ends(judging: Judging, membership: Membership) -> dict[NodeId, list[dict[by
 
 
 def _removers_say_what_they_saw(world: MembershipWorld, judging: Judging) -> list[str]:
-    """An honest act ends a log where its author's disk ended, or at a later act that somebody else's act told it of."""
+    """Check that an honest removal cuts each log where the remover's copy ended, or at a later record in its
+    causal past.
+    """
     problems = []
     places = {fact.record.digest: place for place, fact in enumerate(judging.facts)}
     for act, held in world.ended:
@@ -570,7 +594,7 @@ def _removers_say_what_they_saw(world: MembershipWorld, judging: Judging) -> lis
 def _nothing_counts_beyond(
     judging: Judging, membership: Membership, everything: Sequence[Record]
 ) -> list[str]:
-    """Records of who is out count exactly up to what all who removed it had seen."""
+    """Check that a removed node's records count exactly up to the point that all its removers had seen."""
     problems = []
     ends = _ends(judging, membership)
     facts = {fact.record.digest: fact for fact in judging.facts}
@@ -593,7 +617,9 @@ def _nothing_counts_beyond(
 
 
 def _is_last_word(fact: Fact, membership: Membership) -> bool:
-    """Who leaves says so beyond all that it had said before; and the founding stands on nobody's authority."""
+    """Return whether the fact is valid beyond a cutoff: its author's own departure, or the group's
+    founding.
+    """
     match fact.body:
         case Removed(member=member):
             return fact.author in membership.nodes_of(member)
@@ -604,7 +630,9 @@ def _is_last_word(fact: Fact, membership: Membership) -> bool:
 
 
 def _tickets_are_held_once(membership: Membership) -> list[str]:
-    """A ticket whose author is here, and so has settled it, has as many holders here as uses, at most."""
+    """Check that no join token has more current holders than uses, if its author is still there to
+    settle it.
+    """
     problems = []
     for author, _, standing in membership.tickets():
         here = [node for node in standing.admitted if membership.node(node) is not None]
@@ -621,10 +649,10 @@ async def membership(
         "colla-membership"
     ),
 ) -> None:
-    """Play small worlds in which many change who belongs at once, under partitions, and some against the rules.
+    """Simulate concurrent membership changes under partitions, including Byzantine ones.
 
-    In the end everybody must have the same membership, judged as a second, slow reading of the rules judges it. Fails if a
-    promise was broken.
+    At the end all nodes must agree on the membership, and a slow reference implementation of the rules must
+    agree with them. Exits with an error if any invariant is violated.
     """
     cases = [Case(seed, twin=seed % TWIN_EVERY == 0) for seed in range(options.seed, options.seed + count)]
     kept = out / "membership.jsonl"
@@ -643,5 +671,5 @@ async def membership(
 
 
 def add(app: typer.Typer) -> None:
-    """Declare this command."""
+    """Register the `membership` command."""
     declare(app, "membership", "membership --count 10000 --budget 1h")(membership)

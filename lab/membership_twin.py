@@ -1,7 +1,7 @@
-"""A second reading of the rules of `core/members/resolution`, as plain and slow as possible.
+"""A naive reference implementation of the membership rules in `core/members/resolution.py`.
 
-No indices, no bit sets, no order of work: every question is answered by looking at all facts. Simulations and tests compare
-its verdicts with the real ones.
+It uses no indexes, bit sets or work ordering, and answers every question by scanning all facts. Simulations
+and tests compare its verdicts with those of the real implementation (differential testing).
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ Needed = tuple[NodeId, MemberId, Role, frozenset[Digest]]
 
 
 class _Belonging(NamedTuple):
-    """`preference`: the least counts of several who claim the node; `role`: what the member is by it, if anything."""
+    """A valid claim that `node` belongs to `member`.
+
+    Among competing claims, the lowest `preference` wins. `role` is the role that the claim grants, if any.
+    """
 
     preference: tuple[bool, tuple[Any, ...]]
     age: tuple[Any, ...]
@@ -51,7 +54,7 @@ class _Void(Exception):
 
 
 def verdicts(facts: Sequence[Fact]) -> dict[Digest, bool]:
-    """Which of the facts are valid, by the digests of their records."""
+    """Return whether each membership fact is valid, keyed by its record's digest."""
     twin = _Twin(facts)
     twin.work()
     return {one: bool(verdict) for one, verdict in twin.status.items()}
@@ -105,7 +108,9 @@ class _Twin:
         return True
 
     def _suppose(self, one: Digest) -> tuple[bool, frozenset[Digest]]:
-        """The verdict if all that it waits for did not exist, and what that is."""
+        """Return the verdict that results from ignoring all undecided facts that this one waits for, and
+        those facts.
+        """
         self.ignored = frozenset()
         while True:
             try:
@@ -123,7 +128,9 @@ class _Twin:
         return {**dict.fromkeys([*struck, *self._rivals(chosen)], False), chosen: True}
 
     def _rivals(self, one: Digest) -> list[Digest]:
-        """Open facts by which the ticket's author names somebody else before."""
+        """Return the undecided facts by which the join token's author gave the token to another node
+        first.
+        """
         body = self.facts[one].body
         if not isinstance(body, Admitted):
             return []
@@ -139,10 +146,13 @@ class _Twin:
             (record.log, record.number, record.digest),
         )
 
-    # One fact.
+    # Judging one fact.
 
     def judge(self, one: Digest) -> bool:
-        """The verdict. Raises `_Waits`."""
+        """Return whether the fact with this digest is valid.
+
+        Raises `_UndecidedError` if that depends on undecided facts.
+        """
         try:
             self._wait_for([act for act in self.pasts[one] if self.status[act] is None])
             needs = self._needs(one)
@@ -255,7 +265,7 @@ class _Twin:
         through = {} if isinstance(body, Revoked) else {entry.log: entry.number for entry in body.through}
         return through.get(fact.log, 0) >= fact.number
 
-    # Tickets.
+    # Join tokens.
 
     def _offer(self, admitted: Admitted) -> Digest:
         claim = admitted.claim
@@ -311,7 +321,7 @@ class _Twin:
                     ranked.append((rank, one))
         return [one for _, one in sorted(ranked)]
 
-    # Who belongs, by what is valid so far.
+    # Ownership and roles, according to the facts found valid so far.
 
     def owner(self, node: NodeId) -> MemberId:
         claims = self._belongings(node)
@@ -327,7 +337,9 @@ class _Twin:
         return self._preferred(claims)
 
     def _belongings(self, node: NodeId | None) -> list[_Belonging]:
-        """Who belongs to whom, by what is valid so far: of everybody, or of one node. One for each pair."""
+        """Return the best valid claim for each (node, member) pair, for one node or for all if `node` is
+        None.
+        """
         found: dict[tuple[NodeId, MemberId], _Belonging] = {}
         depths = self._depths()
         for one, fact in self.facts.items():
@@ -348,7 +360,9 @@ class _Twin:
         return min(claims, key=lambda one: (one.preference, one.member)).member
 
     def _ground(self, fact: Fact) -> tuple[MemberId, Role | None]:
-        """Whose the node becomes by a valid founding or admission, and what that member is by it."""
+        """Return the member to whom a valid founding or admission assigns its node, and the role that it
+        grants.
+        """
         body = fact.body
         if isinstance(body, Founding):
             return body.member, Role.ADMINISTRATOR
@@ -361,7 +375,7 @@ class _Twin:
         return body.claim.member, ticket.role
 
     def _depths(self) -> dict[Digest, int]:
-        """How far each valid founding or admission is from the founding."""
+        """Return the length of the admission chain from the founding to each valid founding or admission."""
         valid = frozenset(
             one
             for one, fact in self.facts.items()
@@ -467,12 +481,12 @@ def _appointed(fact: Fact) -> Appointed:
 
 
 def _unasked(fact: Fact) -> bool:
-    """Whether the node that the fact is about did not sign it."""
+    """Return whether the fact is an admission that the admitted node did not sign."""
     return isinstance(fact.body, Admitted) and not fact.body.claim.consent
 
 
 def _who(fact: Fact) -> tuple[bytes, ...]:
-    """The node and the person that the fact makes belong; empty if it does not do that."""
+    """Return the node and member that the fact admits, or two empty values if it admits nobody."""
     match fact.body:
         case Founding(node=node, member=member):
             return (node, member)

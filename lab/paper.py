@@ -1,14 +1,15 @@
-"""The paper's validation, repeated: how many iterations until a group is consistent after much activity?
+"""Reproduces the paper's validation: how many iterations a group needs to converge after heavy activity.
 
-Phase 1: people create, activate, use, deactivate and eliminate services; computers fail, lose their line and return. Phase 2:
-only the internal mechanisms run, and after each iteration it is judged by the truth whether the group is consistent. The
-same agents run under three configurations:
+In phase 1, members create, activate, use, deactivate and remove services, while nodes crash, disconnect and
+return. In phase 2 only the internal mechanisms run, and consistency is checked against the ground truth after
+each iteration. The same agents run under three profiles:
 
-* `plain`: the mechanisms as published. Every periodic mechanism runs once per iteration, at a moment by lot; no
-  heartbeats; absences are acted upon by periodic supervision only; user agents ask, nobody tells them.
-* `paper`: the same once per iteration, no heartbeats, no repair by events; but the mechanisms of an iteration follow
-  each other, by the wall clock, and what one finds out goes on to those concerned at once.
-* `product`: what ships.
+- `plain`: the mechanisms as published. Each periodic mechanism runs once per iteration at a random time.
+  There are no heartbeats, only periodic supervision reacts to offline nodes, and user agents poll for
+  locations.
+- `paper`: also once per iteration, without heartbeats or event-driven repair. However, the mechanisms run in
+  a fixed order aligned by the wall clock, and results are pushed to the affected nodes at once.
+- `product`: the default configuration of real nodes.
 """
 
 from __future__ import annotations
@@ -52,52 +53,61 @@ from lab.results import (
 )
 
 STALE_ITERATIONS = 2.5
-"""What is repeated once per iteration counts for so long."""
+"""Information that is refreshed once per iteration expires after this many iterations."""
 PRESENCE_AT, SESSIONS_AT, SUPERVISION_AT, ORPHANS_AT, ACCESS_AT = 0.125, 0.35, 0.575, 0.75, 0.825
-"""The moments of an aligned iteration, as shares of its length."""
+"""When each mechanism runs in an aligned iteration, as a fraction of the iteration's length."""
 FOREVER_S = 1e9
 STORY_ENTRIES_MAX = 16
-"""What was remembered of every step of twenty nodes pushed what they work with out of the processor's caches."""
+"""A short debug history, because a long one for each of twenty nodes evicts the working set from the CPU
+caches.
+"""
 
 OBJECT_BYTES = 20_000
 REPLICAS_MAX = 3
-"""Of a service that somebody creates."""
+"""The most replicas of a service that a simulated member creates."""
 ANSWER_EVERY_S = 0.2
-"""How often people look whether their request was answered."""
+"""How often simulated members check for the response to a request, in virtual seconds."""
 PATIENCE_S = 60.0
 PARTED_TICKS = 3
-"""For how long a group is parted before it heals."""
+"""The number of ticks for which the `heal` setting partitions the group."""
 LOSS = 0.05
 JUDGE_EVERY_S = 0.5
-"""Where there are no iterations, how often consistency is judged."""
+"""How often consistency is checked in the `product` profile, which has no iterations, in virtual seconds."""
 PROBLEMS_KEPT = 3
 PROBLEM_CHARS_MAX = 200
 NEVER = -1
 
 MAIN_NODES = 20
 MAIN_RUNS = 1300
-"""A third is consistent from the start and not counted. Of 1,000 runs, so few are left that the lower bound after two
-iterations would stay below its target even if not a single one took longer; of these, some 830 are left."""
+"""About a third of the runs start phase 2 consistent and are not counted.
+
+With 1,000 runs, the lower confidence bound after two iterations would miss its target even if no run took
+longer. With this number, about 830 runs count.
+"""
 OTHER_NODES = (5, 10, 50, 100)
 OTHER_RUNS = 200
 FULL_RUNS = 10_000
 
 SHOWN_ITERATIONS = (1, 2, 3, 4)
 PAPERS_SHARES = {1: 0.85, 2: 0.95}
-"""Lázaro, Marquès and Jorba, 2007; alike with both elections."""
+"""The proportion of runs that were consistent after 1 and 2 iterations, with either election, in Lázaro,
+Marquès and Jorba (2007).
+"""
 TARGETS = {1: 0.95, 2: 0.995}
-"""What the lower bounds of the intervals have to reach."""
+"""The targets for the lower confidence bound of the proportion of consistent runs, by iteration."""
 BUDGET = 2.0
-"""So many times the messages of the mechanisms as published."""
+"""The `paper` profile may send at most this many times the messages of the `plain` profile."""
 CONDITIONS = {"a": "catalogues", "b": "masters", "c": "replicas", "d": "locations"}
 NAME_COLUMNS = ("profile", "election", "setting", "computers")
 HIDDEN_TABLES = ("runs",)
-"""Written, but too long to be shown."""
+"""The tables that are written to files but are too long to print."""
 ITERATIONS_DRAWN = 5
 
 
 class Profile(enum.StrEnum):
-    """See the module's docstring."""
+    """The configuration under test: `plain` (as published), `paper` (ordered iterations) or `product` (the
+    default).
+    """
 
     PLAIN = "plain"
     PAPER = "paper"
@@ -106,13 +116,16 @@ class Profile(enum.StrEnum):
 
 ITERATING = (Profile.PAPER, Profile.PLAIN)
 STYLES = {Profile.PAPER: "-", Profile.PLAIN: "--"}
-"""Of their curves."""
+"""The matplotlib line style of each profile's curves."""
 
 
 def configuration(profile: Profile, iteration_s: float) -> Config:
-    """What the agents are given; `iteration_s` counts for the profiles with iterations."""
+    """Return the node configuration for a profile.
+
+    `iteration_s` is the iteration length, which `product` ignores.
+    """
     shipped = Config(story_entries_max=STORY_ENTRIES_MAX)
-    # Whom people use stays of interest for the whole run, in every profile.
+    # In every profile, a user agent watches a service for the rest of the run once it was used.
     access = replace(shipped.access, interest_s=FOREVER_S)
     if profile is Profile.PRODUCT:
         return replace(shipped, access=access)
@@ -143,7 +156,8 @@ def configuration(profile: Profile, iteration_s: float) -> Config:
             gossip_interval_s=iteration_s,
             hearsay_s=iteration_s,
             claim_stale_s=stale_s,
-            # An echo that is just fresh enough is renewed when the master speaks again, an iteration later.
+            # A liveness proof that is barely fresh enough is renewed only when the master next sends, one
+            # iteration later.
             echo_silence_s=stale_s + 1.5 * iteration_s,
             handover_interval_s=iteration_s / 2,
         ),
@@ -151,12 +165,13 @@ def configuration(profile: Profile, iteration_s: float) -> Config:
             shipped.supervision,
             check_interval_s=iteration_s,
             orphans_interval_s=iteration_s,
-            # Where masters have just spoken, a replica that none of them named in this iteration is one too many.
+            # In aligned iterations the masters have just reported, so a replica that none of them listed is
+            # an orphan.
             orphan_after_s=iteration_s if plain else iteration_s / 2,
-            # There is one look per iteration: what is too much then is stopped then.
+            # Supervision runs once per iteration, so it must stop surplus replicas in that same run.
             trim_after_s=1.0,
         ),
-        # Copies of objects are no mechanism of the paper; they are looked after once per iteration.
+        # Object replication is not one of the paper's mechanisms. It is checked once per iteration.
         copies=replace(shipped.copies, check_soon_s=iteration_s),
         access=replace(
             access, refresh_interval_s=iteration_s, location_ttl_s=stale_s, tell_changes=not plain
@@ -165,24 +180,25 @@ def configuration(profile: Profile, iteration_s: float) -> Config:
 
 
 def _presence(presence: PresenceConfig, iteration_s: float) -> PresenceConfig:
-    """Who is here is asked once per iteration instead of heard every second."""
+    """Return a failure detector configuration that polls once per iteration instead of using heartbeats."""
     return replace(
         presence,
         heartbeats=False,
         heartbeat_interval_s=iteration_s,
         nonce_interval_s=iteration_s / 2,
         echo_s=STALE_ITERATIONS * iteration_s,
-        # What is lost of the news comes with the tables.
+        # The table exchange repairs any lost presence updates.
         news_repeats=1,
         forward_links_max=4,
-        # A question is repeated every half second, and unanswered after three the others are asked.
+        # A probe is repeated every half second. After three seconds without a response, other nodes are
+        # asked.
         late_after_s=0.0,
         probe_interval_s=0.5,
         silence_s=3.0,
         answer_wait_s=3.5,
         vote_s=4.0,
         quiet_s=iteration_s / 4,
-        # Tables are compared with one node at every round, and the absent are dialled at every round.
+        # Every round compares tables with one node and dials the offline nodes.
         table_interval_s=1.0,
         dial_interval_s=iteration_s / 2,
         dial_interval_max_s=iteration_s / 2,
@@ -205,10 +221,10 @@ def _seconds(name: str, text: str) -> object:
 
 @dataclass(frozen=True)
 class Activity:
-    """What happens in phase 1, and how long both phases last.
+    """The workload of phase 1 and the durations of both phases. Probabilities are per tick and node.
 
-    The probabilities of disconnecting, reconnecting, creating and deleting are those that the authors' group published in
-    later teaching code; the others are ours.
+    The probabilities of disconnecting, reconnecting, creating and deleting come from teaching code that the
+    paper's research group published later. The others are our own choice.
     """
 
     tick_s: Annotated[float, _seconds("--tick", "Seconds of a tick, and of an iteration.")] = 20.0
@@ -225,7 +241,7 @@ class Activity:
 
 
 class Isolated(Rule):
-    """These computers reach nobody and nobody reaches them."""
+    """A network rule that blocks all traffic to and from the hosts in `names`."""
 
     def __init__(self) -> None:
         self.names: dict[str, None] = {}
@@ -235,10 +251,10 @@ class Isolated(Rule):
 
 
 class People:
-    """What happens in phase 1. The truth about who is connected is here and nowhere in the agents.
+    """Generates the random workload of phase 1, and knows which hosts are really connected.
 
-    Once per tick every computer draws what happens to it; each act comes at a random moment within the tick. Who is
-    disconnected is half of the time switched off (it loses what was not on its disk), else cut off while it runs on.
+    Once per tick, each host draws its operations, which happen at random times within the tick. A
+    disconnecting host either loses power (by default half of the time) or keeps running without a network.
     """
 
     def __init__(self, group: SimGroup, activity: Activity) -> None:
@@ -250,10 +266,10 @@ class People:
         self._created = 0
         group.network.add(self._isolated)
 
-    # -- the truth ------------------------------------------------------------------------------------------
+    # -- ground truth ---------------------------------------------------------------------------------------
 
     def is_connected(self, computer: Computer) -> bool:
-        """Whether it runs and reaches others."""
+        """Return whether the host is up and not isolated from the network."""
         return computer.up and computer.name not in self._isolated.names
 
     def connected(self) -> list[Computer]:
@@ -262,7 +278,7 @@ class People:
     # -- time -----------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Draw what happens until the next tick, and let that time pass."""
+        """Schedule one tick's random operations, and advance virtual time by one tick."""
         world, activity, rng = self.group.world, self._activity, self._rng
         acts: Sequence[tuple[float, Callable[[Computer], None]]] = (
             (activity.disconnect, self._disconnect),
@@ -280,10 +296,10 @@ class People:
                     world.after(at_s, act, computer)
         world.run(activity.tick_s)
 
-    # -- computers ------------------------------------------------------------------------------------------
+    # -- hosts ----------------------------------------------------------------------------------------------
 
     def _disconnect(self, computer: Computer) -> None:
-        # Somebody stays: a group without anybody has nothing to be consistent.
+        # One host always stays connected, because consistency is undefined for an empty group.
         if not self.is_connected(computer) or len(self.connected()) <= 1:
             return
         if self._rng.random() < self._activity.failing:
@@ -300,7 +316,7 @@ class People:
             self.group.network.changed()
 
     def reconnect_all(self) -> None:
-        """Whoever was disconnected returns."""
+        """Restart every stopped host and reconnect every isolated one."""
         for computer in self.group.computers:
             self._reconnect(computer)
 
@@ -330,7 +346,9 @@ class People:
             self._owned[computer.name].append(result.service)
 
     def _then(self, asked: Asked, left_s: float, call: Callable[..., None], *arguments: Any) -> None:
-        """Once it is answered, go on."""
+        """Call `call(result, *arguments)` when the response arrives, or never if that takes over
+        `remaining_s` seconds.
+        """
         if asked.answered:
             call(asked.result, *arguments)
         elif left_s > 0.0:
@@ -366,19 +384,24 @@ class People:
 
 
 class Setting(enum.StrEnum):
-    """What goes on besides the usual activity."""
+    """An extra network condition that is applied on top of the usual workload."""
 
     USUAL = "usual"
     RETURN = "return"
-    """Everybody who was disconnected returns at the beginning of phase 2."""
+    """All disconnected hosts return at the start of phase 2."""
     HEAL = "heal"
-    """The group was parted in two for the last ticks of phase 1, and heals at the beginning of phase 2."""
+    """The group is partitioned for the last ticks of phase 1, and the partition heals at the start of phase
+    2.
+    """
     LOSSES = "losses"
-    """A twentieth of all packets is lost, in both phases."""
+    """Every connection loses 5 % of its packets, in both phases."""
 
 
 class PaperCase(msgspec.Struct, frozen=True):
-    """One run. The same seed, setting, size and number mean the same activity under every profile and election."""
+    """The parameters of one run of the paper's validation.
+
+    Cases with the same seed, setting, size and number get the same workload under every profile and election.
+    """
 
     profile: Profile
     election: Election
@@ -394,47 +417,56 @@ class PaperCase(msgspec.Struct, frozen=True):
 
     @property
     def world_seed(self) -> int:
-        """What all randomness of the run comes from."""
+        """The simulation's seed, which does not depend on the profile or the election."""
         name = f"{self.seed}/{self.setting}/{self.nodes}/{self.number}"
         return int.from_bytes(digest(name.encode())[:6])
 
 
 class PaperResult(msgspec.Struct, frozen=True):
-    """What came of it. `failing`: which of (a) to (d) did not hold, at the beginning of phase 2 and after each of its
-    iterations (`aabd` is never written, each letter stands once); "" is consistent.
+    """The measurements of one run of the paper's validation.
+
+    `failing` has one entry for the start of phase 2 and one after each iteration. An entry holds the letters
+    of the conditions (a) to (d) of `sim.consistency` that did not hold, each at most once, so "" means
+    consistent.
     """
 
     reached: int
-    """After how many iterations the group was consistent and stayed so; 0: at the beginning already; -1: never."""
+    """The number of iterations after which the group stayed consistent: 0 if from the start, and -1
+    if never.
+    """
     reached_s: float | None
-    """The same in seconds since the beginning of phase 2, where there are no iterations."""
+    """The seconds from the start of phase 2 to convergence. It is set only for the `product` profile."""
     failing: tuple[str, ...]
     connected: int
     existing: int
     active: int
     messages: float
-    """Per connected computer and iteration, in phase 2; `sent_bytes` likewise."""
+    """The messages sent per connected node and iteration in phase 2. `sent_bytes` is averaged in the same
+    way.
+    """
     sent_bytes: float
     trace: str
-    """The hash over all that happened."""
+    """The trace hash of the run."""
     problems: tuple[str, ...] = ()
-    """What was wrong after the first iteration that was not consistent, shortened."""
+    """The first few inconsistencies, truncated, after the first iteration that ended inconsistent."""
 
     @property
     def last(self) -> str:
-        """Which of (a) to (d) came last; "" for a group that was consistent from the beginning."""
+        """The letters of the conditions that were the last to fail, or "" if the group was consistent
+        throughout.
+        """
         if self.reached == NEVER:
             return self.failing[-1]
         return self.failing[self.reached - 1] if self.reached > 0 else ""
 
 
 def run_case(case: PaperCase) -> PaperResult:
-    """Run it."""
+    """Simulate both phases of one case of the paper's validation, and return the measurements."""
     return Run(case).run()
 
 
 class Run:
-    """One run under way."""
+    """One execution of a `PaperCase`, with its simulated group."""
 
     def __init__(self, case: PaperCase) -> None:
         self.case = case
@@ -446,20 +478,22 @@ class Run:
         self.people = People(self.group, activity)
 
     def run(self) -> PaperResult:
-        """Both phases."""
+        """Run both phases and return the measurements."""
         self.begin()
         self.act()
         return self.be_quiet()
 
     def begin(self) -> None:
-        """All computers start; the first tick begins with an iteration."""
+        """Start all hosts, and advance virtual time to an iteration boundary."""
         for computer in self.group.computers:
             computer.start()
         tick_s = self.case.activity.tick_s
         self.group.run(-self.group.world.now_s % tick_s + tick_s)
 
     def act(self) -> None:
-        """Phase 1."""
+        """Run phase 1: the random workload, and the partition or mass return that the case's setting calls
+        for.
+        """
         activity, group = self.case.activity, self.group
         ticks = max(1, round(activity.active_s / activity.tick_s))
         parted = None
@@ -475,7 +509,9 @@ class Run:
             self.people.reconnect_all()
 
     def be_quiet(self) -> PaperResult:
-        """Phase 2."""
+        """Run phase 2, in which there is no workload, and return how fast the group converged and at what
+        cost.
+        """
         case, group, network = self.case, self.group, self.group.network
         began_s = group.world.now_s
         sent, sent_bytes = network.frames + network.datagrams, network.bytes
@@ -516,7 +552,7 @@ class Run:
         return failing(self.group, self.people.connected())
 
     def _look_often(self, seconds: float, wrong_s: float | None) -> float | None:
-        """Let time pass; returns when the group was last seen not to be consistent."""
+        """Advance virtual time with frequent checks, and return when the group was last seen inconsistent."""
         for _ in range(round(seconds / JUDGE_EVERY_S)):
             self.group.run(JUDGE_EVERY_S)
             if self._failing()[0]:
@@ -525,18 +561,22 @@ class Run:
 
 
 def _reached(found: list[str]) -> int:
-    """From which iteration on nothing failed any more."""
+    """Return the first iteration from which no condition fails, or `NEVER`."""
     if found[-1]:
         return NEVER
     return max((number + 1 for number, kinds in enumerate(found) if kinds), default=0)
 
 
-# -- all runs, and what they come to --------------------------------------------------------------------------
+# -- the plan and the result tables
+# ---------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Which runs make up the validation. Where nothing is chosen, everything is."""
+    """The command-line options that select the validation's runs.
+
+    An option that is not given selects all values.
+    """
 
     profile: Annotated[
         list[Profile] | None,
@@ -558,7 +598,10 @@ class Plan:
     full: Annotated[bool, typer.Option("--full", help="10,000 runs at 20 computers.")] = False
 
     def cases(self, seed: int, activity: Activity = Activity()) -> list[PaperCase]:
-        """All runs, those that matter most first; further settings and the product at the main size only."""
+        """Return the selected cases, most important first.
+
+        The extra settings and the `product` profile run only at the main group size.
+        """
         profiles = [Profile.PLAIN] if self.plain else self.profile or list(Profile)
         settings = self.setting or list(Setting)
         sizes = list(dict.fromkeys(self.nodes or (MAIN_NODES, *OTHER_NODES)))
@@ -589,7 +632,7 @@ Runs = Sequence[tuple[PaperCase, PaperResult]]
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The runs of one profile, election, setting and size."""
+    """The results of all runs with one profile, election, setting and group size."""
 
     profile: Profile
     election: Election
@@ -599,22 +642,24 @@ class Group(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> tuple[Cell, ...]:
-        """The first cells of its row."""
+        """The leading cells of the series' table row: profile, election, setting and size."""
         return (self.profile.value, self.election.value, self.setting.value, self.nodes)
 
     @property
     def counted(self) -> tuple[PaperResult, ...]:
-        """The runs that were not consistent at the beginning of phase 2 already."""
+        """The results of the runs that were inconsistent at the start of phase 2."""
         return tuple(result for result in self.results if result.reached != 0)
 
     def within(self, iterations: int) -> Share:
-        """How many of the counted were consistent, for good, after at most so many iterations."""
+        """Return the proportion of counted runs that had converged for good after at most `iterations`
+        iterations.
+        """
         counted = self.counted
         return share(sum(1 for result in counted if 0 < result.reached <= iterations), len(counted))
 
 
 def grouped(runs: Runs) -> list[Group]:
-    """All groups, in the order in which their first runs stand."""
+    """Group results by profile, election, setting and size, in order of first appearance."""
     found: dict[tuple[Profile, Election, Setting, int], list[PaperResult]] = {}
     for case, result in runs:
         found.setdefault((case.profile, case.election, case.setting, case.nodes), []).append(result)
@@ -622,7 +667,7 @@ def grouped(runs: Runs) -> list[Group]:
 
 
 def tables(runs: Runs) -> dict[str, Table]:
-    """All tables, by the names of their files."""
+    """Return all result tables, keyed by their file names without extension."""
     groups = grouped(runs)
     iterating = [group for group in groups if group.profile is not Profile.PRODUCT]
     return {
@@ -636,7 +681,9 @@ def tables(runs: Runs) -> dict[str, Table]:
 
 
 def consistent(groups: Sequence[Group]) -> Table:
-    """Shares of the counted runs that were consistent after 1, 2, 3… iterations."""
+    """Return the proportion of counted runs that had converged after each number of iterations, with the
+    paper's.
+    """
     shown = tuple(f"after {number}" for number in SHOWN_ITERATIONS)
     rows: list[tuple[Cell, ...]] = [
         (
@@ -658,7 +705,9 @@ def consistent(groups: Sequence[Group]) -> Table:
 
 
 def came_last(groups: Sequence[Group]) -> Table:
-    """Of the counted runs, how many had each of (a) to (d) still failing one iteration before the end."""
+    """Return the proportion of counted runs in which each of the conditions (a) to (d) was among the last to
+    hold.
+    """
     rows = []
     for group in groups:
         counted = group.counted
@@ -672,7 +721,7 @@ def came_last(groups: Sequence[Group]) -> Table:
 
 
 def _published(groups: Sequence[Group]) -> dict[tuple[Election, int], float]:
-    """The messages of the mechanisms as published, by election and size."""
+    """Return the mean message count of the `plain` profile, by election and group size."""
     return {
         (group.election, group.nodes): mean([result.messages for result in group.results])
         for group in groups
@@ -681,7 +730,9 @@ def _published(groups: Sequence[Group]) -> dict[tuple[Election, int], float]:
 
 
 def messages(groups: Sequence[Group]) -> Table:
-    """What phase 2 costs, and how that compares with the mechanisms as published."""
+    """Return the messages and bytes per node and iteration in phase 2, and the ratio to the `plain`
+    profile.
+    """
     published = _published(groups)
     rows = []
     for group in groups:
@@ -701,7 +752,9 @@ def messages(groups: Sequence[Group]) -> Table:
 
 
 def product(groups: Sequence[Group]) -> Table:
-    """Seconds until the product is consistent, of the runs that were not at the beginning."""
+    """Return quantiles of the `product` profile's seconds to converge, over the runs that started
+    inconsistent.
+    """
     rows = []
     for group in groups:
         seconds = [result.reached_s for result in group.counted if result.reached_s is not None]
@@ -729,7 +782,9 @@ def product(groups: Sequence[Group]) -> Table:
 
 
 def targets(groups: Sequence[Group]) -> Table:
-    """The lower bounds beside what they have to reach, for the usual activity under the paper profile."""
+    """Return the `paper` profile's confidence bounds and message cost under the usual workload, with their
+    targets.
+    """
     published = _published(groups)
     rows: list[tuple[Cell, ...]] = []
     for group in groups:
@@ -749,14 +804,16 @@ def targets(groups: Sequence[Group]) -> Table:
 
 
 def _met(found: Share, wanted: float) -> str:
-    """Whether the lower bound reaches what is wanted, or could not have with so few runs."""
+    """Return "yes" if the lower bound meets the target, "no: too few runs" if it could not have, and
+    otherwise "no".
+    """
     if found.low >= wanted:
         return "yes"
     return "no" if share(found.of, found.of).low >= wanted else "no: too few runs"
 
 
 def each_run(runs: Runs) -> Table:
-    """One row per run, for whoever wants to look closer."""
+    """Return a table with one row of raw measurements per run."""
     rows = tuple(
         (
             *(case.profile.value, case.election.value, case.setting.value, case.nodes, case.number),
@@ -787,7 +844,9 @@ def each_run(runs: Runs) -> Table:
 
 
 def draw(path: Path, groups: Sequence[Group]) -> None:
-    """Write `path` with .png and .svg: shares of consistent runs over iterations, beside the paper's, and over sizes."""
+    """Plot the proportion of converged runs by iteration and by group size, and write `path` as PNG
+    and SVG.
+    """
     usual = [g for g in groups if g.setting is Setting.USUAL and g.profile in STYLES and g.counted]
     with figure(path, columns=2, width_in=9.0, height_in=3.8) as (_, (left, right)):
         for number, group in enumerate(_main(usual)):
@@ -813,7 +872,7 @@ def draw(path: Path, groups: Sequence[Group]) -> None:
 
 
 def _main(groups: Sequence[Group]) -> list[Group]:
-    """For each profile and election, the size with the most runs."""
+    """Return the series with the most runs for each profile and election."""
     best: dict[tuple[str, str], Group] = {}
     for group in groups:
         name = (group.profile.value, group.election.value)
@@ -857,14 +916,14 @@ async def paper(
         Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and the figure.")
     ] = Path("colla-paper"),
 ) -> None:
-    """Repeat the paper's validation: how many iterations until a group is consistent after much activity?
+    """Reproduce the paper's validation: how many iterations a group needs to converge after heavy activity.
 
-    Phase 1: services are created, activated, used, deactivated and eliminated; computers fail, lose their line and return.
-    Phase 2: only the internal mechanisms run. Counted are the iterations until all connected computers hold the same
-    catalogue, every active service has one master that all know, the replicas asked for run, and user agents hand out
-    living ones; judged by what is true in the simulation. With both elections, beside the paper's 85 % and 95 %.
+    In phase 1, services are created, activated, used, deactivated and removed, while nodes crash, disconnect
+    and return. In phase 2 only the internal mechanisms run. The command counts the iterations until all
+    connected nodes hold the same catalog, each active service has one agreed master, the requested replicas
+    run, and user agents return live ones. It reports both elections next to the paper's 85 % and 95 %.
 
-    The default takes hours. Stopped or out of --budget, the same command goes on where it was.
+    The default takes hours. After Ctrl-C or the end of --budget, the same command resumes where it stopped.
     """
     made_with = heading("paper", {"seed": options.seed, "activity": msgspec.to_builtins(activity)})
     cases, kept = plan.cases(options.seed, activity), out / "paper.jsonl"
@@ -881,7 +940,7 @@ async def paper(
 
 
 def add(app: typer.Typer) -> None:
-    """Declare this command."""
+    """Register the `paper` command."""
     declare(
         app,
         "paper --nodes 20 --runs 50 --profile paper --profile plain",

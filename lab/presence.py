@@ -1,8 +1,9 @@
-"""Presence on bad lines, many times over: how soon all know of a crash, and how often somebody who runs is called absent.
+"""Measures the failure detector on a lossy network: crash detection time and false positives.
 
-Groups of 30 nodes with all their agents; 5 % of all packets are lost, and each takes 20 ms and a random time, exponentially
-distributed with a mean of 100 ms (one in seven takes more than 200 ms), so that packets overtake each other. In the *hours*
-nobody ever stops, and some process stands still every few seconds, for up to two seconds: whatever is concluded then is false.
+Each group has 30 nodes with all agents. 5 % of packets are lost. Latency is 20 ms plus random jitter with a
+mean of 100 ms (about one packet in seven takes over 200 ms), so packets are reordered. In the stall cases no
+node ever stops, but every few seconds some process pauses for up to two seconds, so any offline report is a
+false positive.
 """
 
 from __future__ import annotations
@@ -24,17 +25,19 @@ from lab.scale import KNOWN_WITHIN_S, SETTLE_S, Ears, crash, meet
 
 NODES = 30
 BAD = Line(delay_s=0.010, jitter_s=0.050, loss=0.025)
-"""Of each of the two lines that a packet passes."""
+"""The profile of each host's connection. A packet crosses two of them."""
 CRASHES_PER_WORLD = 10
 RETURNED_S = 20.0
 HOURS_PER_WORLD = 1.0
-"""Node-hours: two minutes of thirty nodes."""
+"""The node-hours of one stall case, which is two minutes with 30 nodes."""
 STALL_EVERY_S = 3.0
 STALL_S = (0.2, 2.0)
 
 
 class Watch(msgspec.Struct, frozen=True):
-    """A case: ten crashes, or an hour of nodes in which nobody stops."""
+    """An experiment case: ten crashes (`kind` "crash"), or one node-hour of process pauses (`kind`
+    "stalls").
+    """
 
     kind: str
     seed: int
@@ -45,7 +48,10 @@ class Watch(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What came of it. `known_s`: until all knew of each crash."""
+    """The measurements of one case.
+
+    `detection_s` holds, per crash, the seconds until all nodes had detected it.
+    """
 
     known_s: tuple[float, ...]
     false_absences: int
@@ -53,7 +59,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 def watch(case: Watch) -> Seen:
-    """Run one world."""
+    """Simulate one group on a lossy network, and return its crash detection times and false positives."""
     group = SimGroup(case.seed, Election.HASHING, line=BAD)
     gather(group, NODES)
     ears = Ears(group)
@@ -95,10 +101,10 @@ async def presence(
         "colla-presence"
     ),
 ) -> None:
-    """Watch who is called absent on bad lines: after crashes, and where nobody ever stops.
+    """Measure crash detection time and false positives of the failure detector on a lossy network.
 
-    Groups of 30 nodes; one packet in twenty is lost, and processes stand still for up to two seconds. Fails if somebody who
-    ran was called absent.
+    Each group has 30 nodes, 5 % of packets are lost, and processes pause for up to two seconds. Exits with an
+    error if a node that only paused was reported offline.
     """
     cases = [Watch("crash", options.seed + number) for number in range(crashes // CRASHES_PER_WORLD)]
     cases += [Watch("stalls", options.seed + number) for number in range(int(hours / HOURS_PER_WORLD))]
@@ -123,5 +129,5 @@ async def presence(
 
 
 def add(app: typer.Typer) -> None:
-    """Declare this command."""
+    """Register the `presence` command."""
     declare(app, "presence", "presence --crashes 0 --hours 100")(presence)

@@ -1,10 +1,12 @@
-"""What experiments come to: shares with their intervals, quantiles, tables and figures.
+"""Statistics and output for experiments: proportions with confidence intervals, quantiles, tables and
+figures.
 
-The interval of a share is Clopper and Pearson's (Biometrika 26, 1934): it comes from the binomial distribution itself
-and covers the true share in *at least* 95 % of experiments, also where the share is near one and the runs are few. Our
-targets are lower bounds near one, where Wilson's and the normal interval may cover less than they promise.
+Proportions use the exact Clopper-Pearson interval (Biometrika 26, 1934). It covers the true value in at least
+95 % of experiments, even near 1 and with few runs. Our targets are lower bounds near 1, where the Wilson and
+normal intervals can cover less than their nominal level.
 
-The same figures give the same bytes: no dates, no random names, no fonts but matplotlib's own.
+Figures are reproducible byte for byte: they contain no dates or random IDs, and use only matplotlib's own
+fonts.
 """
 
 from __future__ import annotations
@@ -39,13 +41,15 @@ STYLE: Any = {
     "figure.constrained_layout.use": True,
 }
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
-"""Okabe and Ito's, which people tell apart however they see colours."""
+"""The Okabe-Ito palette, which is distinguishable with color blindness."""
 
 Cell = str | int | float | None
 
 
 class Share(msgspec.Struct, frozen=True):
-    """So many of so many, and the bounds between which the true share lies with 95 % confidence (0 to 1)."""
+    """An observed proportion `count / total`, with its confidence interval from `low` to `high` (both 0 to
+    1).
+    """
 
     count: int
     of: int
@@ -54,18 +58,24 @@ class Share(msgspec.Struct, frozen=True):
 
     @property
     def share(self) -> float:
-        """The share that was seen; of nothing, it is not a number."""
+        """The observed proportion from 0 to 1, or NaN if `total` is 0."""
         return self.count / self.of if self.of else math.nan
 
     def text(self) -> str:
-        """`98.2 % (97.1–99.0)`."""
+        """Return the percentage with its interval, such as `98.2 % (97.1–99.0)`, or a dash if `total`
+        is 0.
+        """
         if not self.of:
             return "–"
         return f"{percent(self.share)} ({percent_digits(self.low)}–{percent_digits(self.high)})"
 
 
 def share(count: int, of: int, confidence: float = CONFIDENCE) -> Share:
-    """The share `count / of` with its Clopper-Pearson interval. Raises `ValueError` unless 0 ≤ count ≤ of."""
+    """Return the proportion `count / total` with its two-sided Clopper-Pearson confidence interval.
+
+    Raises:
+        ValueError: `count` is not between 0 and `total`.
+    """
     if not 0 <= count <= of:
         raise ValueError(f"{count} of {of} is no share")
     tail = (1 - confidence) / 2
@@ -75,12 +85,17 @@ def share(count: int, of: int, confidence: float = CONFIDENCE) -> Share:
 
 
 def percent(value: float) -> str:
-    """`98.2 %`; never 100 % unless it is."""
+    """Format a fraction from 0 to 1 as a percentage, such as `98.2 %`.
+
+    A value below 1 never shows as 100 %.
+    """
     return f"{percent_digits(value)} %"
 
 
 def percent_digits(value: float) -> str:
-    """`98.2`, with a second digit from 99 on, rounded away from 100."""
+    """Format a fraction as a percentage without the sign: one decimal, or two rounded down from 99 %
+    upward.
+    """
     if value >= 1.0:
         return "100"
     if value >= 0.99:
@@ -89,7 +104,9 @@ def percent_digits(value: float) -> str:
 
 
 def quantile(values: Sequence[float], at: float) -> float:
-    """The smallest value that at least the share `at` of all values does not exceed; of nothing, not a number."""
+    """Return the nearest-rank quantile of `values` for the fraction `at` (0 to 1), or NaN if there
+    are none.
+    """
     if not values:
         return math.nan
     ordered = sorted(values)
@@ -97,12 +114,12 @@ def quantile(values: Sequence[float], at: float) -> float:
 
 
 def mean(values: Sequence[float]) -> float:
-    """The mean; of nothing, not a number."""
+    """Return the arithmetic mean of `values`, or NaN if there are none."""
     return math.fsum(values) / len(values) if values else math.nan
 
 
 def _beta_quantile(probability: float, a: float, b: float) -> float:
-    """Where the distribution function of Beta(a, b) reaches the probability."""
+    """Return the quantile of the Beta(a, b) distribution at `probability`, found by bisection."""
     low, high = 0.0, 1.0
     for _ in range(HALVINGS):
         middle = (low + high) / 2
@@ -114,18 +131,18 @@ def _beta_quantile(probability: float, a: float, b: float) -> float:
 
 
 def _beta(x: float, a: float, b: float) -> float:
-    """The regularized incomplete beta function."""
+    """Return the regularized incomplete beta function I_x(a, b)."""
     if x <= 0.0 or x >= 1.0:
         return min(max(x, 0.0), 1.0)
     if x > (a + 1) / (a + b + 2):
-        # The fraction converges quickly on this side only.
+        # The continued fraction converges quickly only below this point, so use the symmetry relation.
         return 1.0 - _beta(1.0 - x, b, a)
     front = math.lgamma(a + b) - math.lgamma(a) - math.lgamma(b) + a * math.log(x) + b * math.log1p(-x)
     return math.exp(front) * _fraction(x, a, b) / a
 
 
 def _fraction(x: float, a: float, b: float) -> float:
-    """The continued fraction of the incomplete beta function (DLMF 8.17.22), by Lentz's method."""
+    """Evaluate the continued fraction of the incomplete beta function (DLMF 8.17.22) by Lentz's method."""
     numerators, denominators = 1.0, 1.0 / (1.0 - (a + b) * x / (a + 1) or SMALLEST)
     value = denominators
     for term in range(1, FRACTION_TERMS_MAX):
@@ -141,23 +158,23 @@ def _fraction(x: float, a: float, b: float) -> float:
 
 
 class Table(msgspec.Struct, frozen=True):
-    """Rows under columns. Units stand in the names of the columns."""
+    """A titled table of experiment results. Units are part of the column names."""
 
     title: str
     columns: tuple[str, ...]
     rows: tuple[tuple[Cell, ...], ...]
 
     def cells(self) -> list[list[str]]:
-        """All rows as a person reads them."""
+        """Return all rows with each cell formatted for display."""
         return [[cell_text(cell) for cell in row] for row in self.rows]
 
     def markdown(self) -> str:
-        """As a table of Markdown, for documents."""
+        """Return the table as Markdown, without its title."""
         lines = [self.columns, ("---",) * len(self.columns), *self.cells()]
         return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
     def csv(self) -> str:
-        """As CSV, with the numbers as they are; nothing stands where there is no number."""
+        """Return the table as CSV with unrounded numbers. None and NaN become empty fields."""
         out = io.StringIO()
         writer = csv.writer(out, lineterminator="\n")
         writer.writerow(self.columns)
@@ -165,7 +182,7 @@ class Table(msgspec.Struct, frozen=True):
         return out.getvalue()
 
     def builtins(self) -> list[dict[str, Cell]]:
-        """One object per row, for JSON."""
+        """Return one dictionary per row, keyed by column name, for JSON output. NaN becomes None."""
         return [
             {name: None if _missing(cell) else cell for name, cell in zip(self.columns, row, strict=True)}
             for row in self.rows
@@ -173,7 +190,11 @@ class Table(msgspec.Struct, frozen=True):
 
 
 def cell_text(cell: Cell) -> str:
-    """Three significant digits are what measurements are good for; counts are exact."""
+    """Format a cell for display: floats with three significant digits, integers exactly, missing values as a
+    dash.
+
+    Floats of 1000 or more are rounded to whole numbers.
+    """
     if _missing(cell):
         return "–"
     if isinstance(cell, float):
@@ -186,19 +207,19 @@ def _missing(cell: Cell) -> bool:
 
 
 def write_csv(path: Path, table: Table) -> None:
-    """Write a table; the folder is made."""
+    """Write the table to `path` as CSV, creating parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(table.csv(), encoding="utf-8")
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Write any struct or builtin, for programs; the folder is made."""
+    """Write a struct or built-in value to `path` as indented JSON, creating parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 
 def write_markdown(path: Path, tables: Iterable[Table]) -> None:
-    """Write several tables as one document; the folder is made."""
+    """Write the tables with their titles to `path` as one Markdown document, creating parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     text = "\n".join(f"### {table.title}\n\n{table.markdown()}" for table in tables)
     path.write_text(text, encoding="utf-8")
@@ -208,11 +229,13 @@ def write_markdown(path: Path, tables: Iterable[Table]) -> None:
 def figure(
     path: Path, rows: int = 1, columns: int = 1, width_in: float = 7.0, height_in: float = 4.0
 ) -> Iterator[tuple[Any, Any]]:
-    """Draw on (figure, axes) as `matplotlib.pyplot.subplots` gives them; written as `path` with .png and .svg.
+    """Yield a matplotlib (figure, axes) pair to draw on, and then save it as `path` with `.png` and `.svg`
+    suffixes.
 
-    `axes` is one, or an array of them where there are several rows or columns.
+    As with `matplotlib.pyplot.subplots`, `axes` is an array if there are several rows or columns. Sizes are
+    in inches.
     """
-    # Processes that only run cases need not load all this.
+    # Imported late, so that worker processes that only run cases do not load matplotlib.
     import matplotlib
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure

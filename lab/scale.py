@@ -1,11 +1,11 @@
-"""What a group costs and how quick it is, from ten nodes to a thousand.
+"""Measures traffic and propagation time for groups of 10 to 1,000 nodes.
 
-Each size is one world. All computers are switched on at once, as after a power cut, which is the most that a group ever has to
-say at one time. Then, one after the other: an idle time, a time of changes, crashes. Every number comes from the world and
-from what nodes tell their owners, none from a node's own opinion of the group.
+Each size is one simulation. All hosts start at once, as after a power outage, which causes the highest
+traffic that a group can have. An idle period, a period of changes and some crashes follow. The numbers come
+from the simulator and from node events, not from any node's own statistics.
 
-Beyond the largest size that was simulated figures are *extrapolated*: a power of the number of nodes is fitted through the
-largest three sizes (least squares of the logarithms) and carried on. Rows that were not simulated say so.
+Beyond the largest simulated size, values are extrapolated with a power law fitted to the three largest sizes
+(least squares on logarithms). Extrapolated tables are labeled as such.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ from lab.results import (
 )
 
 ITERATION_S = 20.0
-"""The paper's: one run of every periodic mechanism."""
+"""The length of one of the paper's iterations, in which every periodic mechanism runs once."""
 MEET_WITHIN_S = 300.0
 SETTLE_S = 60.0
-"""Links that are used no more are closed after half of this."""
+"""The wait before measuring. Unused links are closed after half of this time."""
 IDLE_ITERATIONS = 3
 ACTIVE_ITERATIONS = 3
 CHANGE_EVERY_S = 5.0
@@ -59,7 +59,7 @@ BEYOND = (2_000, 5_000, 10_000)
 
 
 class Size(msgspec.Struct, frozen=True):
-    """A case: how many nodes, one computer each, each of a member of its own."""
+    """An experiment case: a group of `nodes` nodes, each with its own host and member."""
 
     nodes: int
     election: Election
@@ -71,7 +71,7 @@ class Size(msgspec.Struct, frozen=True):
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """What a node sends in one iteration on average, and what the busiest one does."""
+    """The mean messages and bytes that a node sends per iteration, and the messages of the busiest node."""
 
     messages: float
     bytes: float
@@ -79,24 +79,27 @@ class Traffic(msgspec.Struct, frozen=True):
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """What came out. Times in seconds: virtual ones but for `processor_s`, what the whole simulation took of a core."""
+    """The measurements for one group size.
+
+    Times are virtual seconds, except `cpu_s`, the simulator's CPU time.
+    """
 
     nodes: int
     election: str
     meeting_s: float
-    """From switching all on until everybody knew of everybody."""
+    """The time from starting all hosts until every node saw every other node online."""
     meeting: Traffic
-    """In all that time, not per iteration."""
+    """The traffic during discovery, in total rather than per iteration."""
     idle: Traffic
     active: Traffic
     changes_s: tuple[float, ...]
-    """From asking for a change of the catalogue until every node knew it."""
+    """For each service creation, the time from the request until every node's catalog contained it."""
     first_known_s: tuple[float, ...]
-    """From each crash until the first node said that the computer is absent."""
+    """For each crash, the time until the first node reported the crashed node offline."""
     all_known_s: tuple[float, ...]
-    """… until the last one did."""
+    """For each crash, the time until the last node reported the crashed node offline."""
     false_absences: int
-    """How often any node said so of a computer that ran."""
+    """The number of reports that a node was offline while it was up."""
     virtual_s: float
     processor_s: float
     memory_bytes: int
@@ -107,7 +110,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 class Ears(Observer):
-    """Hears what every node sends and tells its owner (`computer.Observer`)."""
+    """An observer that counts the messages each node sends, and records its reports of offline nodes."""
 
     def __init__(self, group: SimGroup) -> None:
         self._group = group
@@ -124,7 +127,9 @@ class Ears(Observer):
             self.false_absences += self._group.of(effect.notice.node).up
 
     def traffic(self, call: Callable[[], object], iterations: float) -> Traffic:
-        """What is sent meanwhile, per node and iteration."""
+        """Run `call` and return the traffic sent during it, averaged per node and over `iterations`
+        iterations.
+        """
         network, nodes = self._group.network, len(self._group.computers)
         before = network.bytes
         self.sent.clear()
@@ -138,7 +143,7 @@ class Ears(Observer):
 
 
 def measure(case: Size) -> Cost:
-    """Run the world of one case."""
+    """Simulate one group size through startup, idling, changes and crashes, and return the measurements."""
     memory, began_s = _resident_bytes(), time.process_time()
     group = SimGroup(case.seed, case.election)
     gather(group, case.nodes)
@@ -173,7 +178,7 @@ def measure(case: Size) -> Cost:
 
 
 def meet(group: SimGroup) -> None:
-    """Switch everybody on; until everybody knows of everybody."""
+    """Start all hosts, and run until every node sees every other node online."""
     for computer in group.computers:
         computer.start()
     waiting = list(group.computers)
@@ -187,7 +192,7 @@ def meet(group: SimGroup) -> None:
 
 
 def _change(group: SimGroup, changes: list[float]) -> None:
-    """People do something every few seconds, at random nodes: create, scale, switch off, eliminate."""
+    """Create, scale, deactivate or remove a service every few seconds, adding creation times to `changes`."""
     rng = group.world.random("people")
     until_s = group.world.now_s + ACTIVE_ITERATIONS * ITERATION_S
     number = 0
@@ -211,7 +216,7 @@ def _change(group: SimGroup, changes: list[float]) -> None:
 
 
 def create(group: SimGroup, computer: Computer, name: str) -> float:
-    """Create a service; the time until the last node knows it."""
+    """Create a service, and return the virtual seconds until every node knows it, or infinity on timeout."""
     creation = group.creation(name, computer, REPLICAS)
     computer.put_object(creation.specification.object, creation.specification.object_bytes)
     asked = computer.ask(creation)
@@ -232,7 +237,10 @@ def create(group: SimGroup, computer: Computer, name: str) -> float:
 
 
 def crash(group: SimGroup, ears: Ears, number: int) -> tuple[float, float]:
-    """Pull a plug: after how long the first node, and the last one, said that the computer is absent."""
+    """Power off a random host, and return the seconds until the first and the last node reported it offline.
+
+    A time is infinite if that report did not come in time. `number` selects the random stream.
+    """
     rng = group.world.random(f"crash/{number}")
     group.run(rng.uniform(0.0, 2.0))
     victim = rng.choice([one for one in group.computers if one.up])
@@ -256,14 +264,15 @@ def crash(group: SimGroup, ears: Ears, number: int) -> tuple[float, float]:
 
 
 def _resident_bytes() -> int:
-    """The memory of this process now; 0 where the system does not tell."""
+    """Return this process's resident memory in bytes, or 0 where `/proc` is not available."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * PAGE_BYTES
     except OSError:
         return 0
 
 
-# -- what many sizes come to ----------------------------------------------------------------------------------
+# -- result tables and figure
+# ---------------------------------------------------------------------------------
 
 
 Value = Callable[[Cost], float]
@@ -275,11 +284,11 @@ GROWING: tuple[tuple[str, Value], ...] = (
     ("KiB active", lambda cost: cost.active.bytes / 1024),
     ("busiest node, active", lambda cost: cost.active.messages_max),
 )
-"""Per node and iteration."""
+"""The traffic metrics, per node and iteration, with their column names."""
 
 
 def cost_table(costs: Sequence[Cost]) -> Table:
-    """Messages and bytes per node and iteration."""
+    """Return the messages and bytes sent per node and iteration, for each election and group size."""
     rows: list[tuple[Cell, ...]] = []
     for cost in costs:
         growing = [value(cost) for _, value in GROWING]
@@ -296,7 +305,7 @@ def cost_table(costs: Sequence[Cost]) -> Table:
 
 
 def speed_table(costs: Sequence[Cost]) -> Table:
-    """How soon news is everywhere, and what the simulation itself took."""
+    """Return the propagation and crash detection times, and the simulator's own CPU and memory use."""
     rows: list[tuple[Cell, ...]] = []
     for cost in costs:
         rows.append(
@@ -333,7 +342,9 @@ def speed_table(costs: Sequence[Cost]) -> Table:
 
 
 def growth_table(costs: Sequence[Cost]) -> Table:
-    """By which power of the number of nodes each cost grows, and what larger groups would pay: extrapolated."""
+    """Return the exponent with which each traffic metric grows with group size, and extrapolations to larger
+    groups.
+    """
     rows: list[tuple[Cell, ...]] = []
     for election in dict.fromkeys(cost.election for cost in costs):
         of = sorted((cost for cost in costs if cost.election == election), key=lambda cost: cost.nodes)
@@ -347,7 +358,10 @@ def growth_table(costs: Sequence[Cost]) -> Table:
 
 
 def fit(points: Sequence[tuple[float, float]]) -> tuple[float, Callable[[float], float]]:
-    """The power law through these points: its exponent, and the law. Not a number with fewer than two positive points."""
+    """Fit a power law to (x, y) points, and return its exponent and a function that predicts y from x.
+
+    Both give NaN unless there are at least two positive, finite points with different x.
+    """
     known = [(math.log(x), math.log(y)) for x, y in points if x > 0 and y > 0 and math.isfinite(y)]
     if len(known) < 2:
         return math.nan, lambda x: math.nan
@@ -360,12 +374,14 @@ def fit(points: Sequence[tuple[float, float]]) -> tuple[float, Callable[[float],
 
 
 def tables(costs: Sequence[Cost]) -> dict[str, Table]:
-    """All of them, by the name of their file."""
+    """Return all result tables, keyed by their file names without extension."""
     return {"cost": cost_table(costs), "speed": speed_table(costs), "growth": growth_table(costs)}
 
 
 def draw(path: Path, costs: Sequence[Cost]) -> None:
-    """Four panels over the number of nodes, both elections: `path` with .png and .svg."""
+    """Plot messages, bytes, propagation time and simulator cost by group size, and write `path` as PNG and
+    SVG.
+    """
     panels: tuple[tuple[str, tuple[tuple[str, Value], ...]], ...] = (
         (
             "messages per node and iteration",
@@ -426,10 +442,11 @@ async def scale(
         Path, typer.Option("--out", file_okay=False, help="The folder for results, tables and the figure.")
     ] = Path("colla-scale"),
 ) -> None:
-    """Measure groups of growing size: messages and bytes, how soon news is everywhere, what the simulation takes.
+    """Measure traffic, propagation time and simulator cost for groups of increasing size.
 
-    Each size is one world: all computers are switched on at once; then come an idle time, a time of changes and three
-    crashes. A thousand nodes take several GiB of memory and half an hour of a core: use --processes 1 for those.
+    For each size, all nodes start at once. An idle period, a period of changes and three crashes follow. A
+    thousand nodes need several GiB of memory and half an hour of CPU time, so use --processes 1 for that
+    size.
     """
     sizes = sorted(dict.fromkeys(nodes or SIZES))
     cases = [Size(count, one, options.seed) for count in sizes for one in election or Election]
@@ -449,5 +466,5 @@ async def scale(
 
 
 def add(app: typer.Typer) -> None:
-    """Declare this command."""
+    """Register the `scale` command."""
     declare(app, "scale --nodes 10 --nodes 50", "scale --election hashing --processes 1")(scale)

@@ -1,6 +1,6 @@
-"""colla keeps a group's services alive on the computers that its members own.
+"""colla keeps a group's services running on the computers that its members own.
 
-`colla.Client` speaks to this computer's node from a program.
+Programs use `colla.Client` to call the API of the local node.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["Client", "__version__"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the client when it is first asked for: the pure core needs none of what it imports."""
+    """Import the client lazily, so that importing the pure core does not load the client's dependencies."""
     if name == "Client":
         return importlib.import_module("colla.client.client").Client
     raise AttributeError(f"module 'colla' has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""`python -m colla`: the command line."""
+"""The entry point of `python -m colla`, which runs the CLI."""
 
 from colla.cli import main
 

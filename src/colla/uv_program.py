@@ -1,6 +1,6 @@
-"""Where uv is, the program that resolves and installs Python packages: wanted by who deploys and by who runs them.
+"""Locates uv, which resolves Python packages on the deploying machine and installs them on executors.
 
-It comes with the extra `python`; one that the computer has anyway will do.
+colla's extra `python` installs uv, but any uv on the `PATH` works too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ UV_HINT = f"{install_hint('python')}, or see https://docs.astral.sh/uv/"
 
 
 def find_uv() -> str | None:
-    """The path of the program: that of the installed package, else the one on the search path; None without any."""
+    """Return the path of uv from its Python package, else from the `PATH`, or None if it is not installed."""
     try:
         found: str = importlib.import_module("uv").find_uv_bin()
     except (ImportError, AttributeError, FileNotFoundError):

@@ -1,4 +1,4 @@
-"""An environment that somebody else wrote is attached to a running node, runs what waited for it, and is let go."""
+"""A third-party environment is added to a running node, runs a pending service, and is removed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [
 @pytest.fixture
 async def attic(tmp_path: Path) -> AsyncIterator[Computer]:
     computer = Computer(tmp_path, "attic")
-    # The example isolates nothing, so that its owner has to agree.
+    # The example has no sandbox, so the node's owner must opt in.
     computer.found("circle", "hashing", msgspec.structs.replace(everything(), unsandboxed=True))
     await computer.up()
     yield computer

@@ -1,4 +1,4 @@
-"""A member runs a changed node: it gets nothing of a service that is entrusted to others, and one lie ends none that is anybody's."""
+"""A Byzantine member gets no access to a restricted service, and cannot stop an unrestricted one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[tuple[Computer, Computer]]:
-    """Anna's computer, and Eve's with the changed node, which masters nothing of its own accord."""
+    """Yield Anna's honest node and Eve's Byzantine node, which has no dispatcher."""
     (owner,) = await make_group(tmp_path, "hashing", 1, ("static", "process"))
     liar = Computer(tmp_path, "den")
     try:
@@ -58,7 +58,7 @@ async def colla(computer: Computer, *words: str) -> str:
 
 
 async def lie(liar: Computer, *lies: Message) -> None:
-    """Returns when they were heard: what the liar wrote afterwards is on the other's disk."""
+    """Send forged messages, and wait until a later write of the attacker has reached the other node."""
     path = changed_node.tell(liar.folder, lies)
 
     async def heard() -> bool:
@@ -77,7 +77,7 @@ async def runs_on(computer: Computer, name: str, *computers: str) -> bool:
 
 
 async def ids(owner: Computer, liar: Computer, name: str) -> tuple[bytes, bytes]:
-    """The service's and the liar's."""
+    """Return the service's id and the attacker's node id."""
     service, node = (
         await owner.ask(lambda client: client.service(name)),
         await liar.ask(lambda client: client.node()),

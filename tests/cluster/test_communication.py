@@ -1,4 +1,4 @@
-"""Messages, events and presence between real processes: who was away has everything soon after coming back."""
+"""Messages, events and presence on real nodes, including catching up after being offline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TOPIC = "shop.orders"
 
 @pytest.mark.extended
 async def test_who_was_away_has_everything_soon(tmp_path: Path) -> None:
-    """50 messages, 200 events, a changed and a renamed service, in order, each once."""
+    """It receives 50 messages, 200 events and a changed and renamed service, in order and exactly once."""
     first, second, away = computers = await make_group(tmp_path, "hashing", 3)
     site = tmp_path / "site"
     site.mkdir()
@@ -54,7 +54,7 @@ async def test_who_was_away_has_everything_soon(tmp_path: Path) -> None:
 
 
 async def seen_leaving(computer: Computer, member: str) -> None:
-    """Follow presence until the member is away."""
+    """Watch presence until the member is offline."""
     async with computer.client() as client:
         async for report in client.follow_presence():
             if report.member == member and not report.here:
@@ -63,7 +63,7 @@ async def seen_leaving(computer: Computer, member: str) -> None:
 
 
 async def write(computer: Computer, place: int) -> None:
-    """Every second of the messages and events, one after the other, by this computer."""
+    """Send every second message and event from this node, starting with number `place`."""
     async with computer.client() as client:
         for number in range(place, MESSAGES, 2):
             await client.send(f"message {number}", ["member-of-home3"])
@@ -106,7 +106,7 @@ async def check(away: Computer) -> None:
                 taken.append(event)
                 if len(taken) == EVENTS // 2:
                     break
-        # The program came back, and goes on where it was.
+        # The subscriber reconnects and resumes where it stopped.
         async with client.subscribe("bookkeeping", [TOPIC]) as events:
             async for event in events:
                 taken.append(event)
@@ -144,7 +144,7 @@ async def test_what_is_sent_comes_at_once_and_streams_end_with_the_node(tmp_path
                 return list(mine.read_s) == ["member-of-home2"]
 
             await eventually(read, "the author knows that it was read")
-            # A stream that cannot begin is refused as any other request.
+            # An invalid streaming request is rejected like any other request.
             with pytest.raises(CollaError) as caught:
                 async for _ in client.follow_events(subscriber="x" * 65):
                     pass

@@ -1,4 +1,4 @@
-"""Damage is told, and mended where it can be: real nodes with flipped bits, a copied key, a wrong clock."""
+"""Real nodes report flipped bits, a copied key and clock skew, and repair what they can."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ async def test_a_flipped_bit_in_the_log_of_writes_costs_no_later_ones(attic: Com
     await attic.up()
     log, events = attic.folder / "group.db-wal", 0
     assert attic.process is not None
-    # Many writes behind the bit that flips, also where a pause let the node take the first ones in.
+    # Ensure that many writes follow the flipped bit, even if the node has checkpointed the first ones.
     while events < 20 or log.stat().st_size < 200_000:
         await attic.ask(lambda client: client.publish("songs", "la"))
         events += 1
     attic.process.kill()
     attic.unplug()
-    # The first frame whose page a later one has too: nothing at all need be lost.
+    # Pick the first frame whose page a later frame overwrites, so that no data has to be lost.
     data, frame_bytes = log.read_bytes(), 24 + 4096
     pages = [data[place : place + 4] for place in range(32, len(data), frame_bytes)]
     first = next(place for place, number in enumerate(pages) if pages.count(number) > 2)

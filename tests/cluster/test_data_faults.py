@@ -1,4 +1,4 @@
-"""Every fault that can strike a service that keeps data, played on real computers: docs/explanation/faults-of-data.md has the table."""
+"""Every failure mode of a stateful service, on real nodes. See docs/explanation/failure-modes.md."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ both_ways = pytest.mark.parametrize("writes", ["consistent", "available"])
 async def wiki(
     base: Path, writes: Writes, count: int = 3, **more: Any
 ) -> AsyncIterator[tuple[Town, Computer]]:
-    """A town whose wiki has a note, and who writes. In the end every living computer is served, and no note is missing."""
+    """Yield a cluster whose wiki has one note, and its primary.
+
+    On exit, assert that every running node can write and that no confirmed note is missing.
+    """
     async with town_of(base, count) as town:
         await town.offer(Keeps(writes=writes), **more)
         await town.written(town.living[-1])
@@ -44,7 +47,9 @@ async def wiki(
 
 @asynccontextmanager
 async def meanwhile(town: Town, at: Computer, what: str) -> AsyncIterator[None]:
-    """Somebody writes there before, during and after; prints (`-s`) the longest wait."""
+    """Write through `at` before, during and after the block, and print the longest wait (see it with
+    `-s`).
+    """
     before = len(town.confirmed)
     async with town.writing([at], 0.1):
         await town.more(2)
@@ -55,7 +60,7 @@ async def meanwhile(town: Town, at: Computer, what: str) -> AsyncIterator[None]:
 
 
 async def refused(town: Town, at: Computer, words: str) -> None:
-    """Wait until the gateway says so; until then it confirms nothing."""
+    """Wait until the gateway responds 503 with this text, asserting that it confirms no write until then."""
 
     async def says() -> bool:
         answer = await town.ask(at, "POST", "/", data=f"never confirmed {time.monotonic()}")
@@ -248,7 +253,7 @@ async def test_a_slow_upload(tmp_path: Path, writes: Writes) -> None:
 
 @both_ways
 async def test_the_agent_crashes_and_program_and_follower_go_on(tmp_path: Path, writes: Writes) -> None:
-    """Alone: else an agent that takes long to come back has a successor, as after a death."""
+    """There is only one node, because a slow restart would otherwise trigger a failover."""
     async with wiki(tmp_path, writes, 1) as (town, writer):
         before = program_of(writer), follower_of(writer)
         async with meanwhile(town, writer, "the agent crashes"):
@@ -300,7 +305,7 @@ async def test_a_freeze_that_hangs_ends_by_itself(tmp_path: Path, writes: Writes
         def caught() -> bool:
             if any(frozen() for _ in range(5000)):
                 follower.suspend()
-                time.sleep(0.2)  # Long for a cut, and short for the watchdog.
+                time.sleep(0.2)  # Longer than a normal freeze, but shorter than the watchdog's timeout.
                 if frozen():
                     return True
                 follower.resume()

@@ -1,4 +1,4 @@
-"""The computer of a wiki burns, five times, while people write; `benchmarks/deaths.py` plays a hundred."""
+"""The primary is destroyed five times during writes. `benchmarks/deaths.py` does it a hundred times."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo as a person runs it: no request fails while a replica lives, and both services outlive everything."""
+"""Runs the demo: no request fails while a replica is alive, and both services survive every fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real nodes whose disks are full, or slow."""
+"""Real nodes with full or slow disks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def site(tmp_path: Path) -> Path:
 
 
 async def begin(attic: Computer, cellar: Computer, site: Path) -> None:
-    """Both are here; only the attic runs anything, and that is `web`."""
+    """Start both nodes, and run `web` on `attic`, the only one that has an environment."""
     await attic.up()
     await deploy(attic, site, "web", 1)
     invited = await attic.ask(lambda client: client.invite(types.InviteRequest()))
@@ -91,7 +91,7 @@ async def test_a_slow_disk_costs_no_copy_and_holds_up_no_look_up(
     for replicas, mark in enumerate(marks, 2):
         mark.touch()
         writing = asyncio.create_task(attic.ask(lambda client, count=replicas: client.scale("web", count)))
-        # This is how slow the disk is.
+        # Keep the disk blocked for longer than the timeout for copies.
         await asyncio.wait([writing], timeout=1.5 * Config().records.copies_timeout_s)
         for computer in pair:
             await eventually(lambda one=computer: one.ask(lambda client: client.why("web")), "it is told why")

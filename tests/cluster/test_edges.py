@@ -1,4 +1,4 @@
-"""The edges of one process, on real nodes: settings that say nothing known, and what others exhaust."""
+"""A real node handles unknown settings keys and file descriptor exhaustion."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Modules and containers, deployed by a command and asked through the gateway, on real processes."""
+"""WebAssembly modules and containers are deployed with the CLI and reached through the gateway."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ANSWERING = """
 
 
 def deploy(home: Path, *words: str) -> None:
-    """Run the command as a person does."""
+    """Run `colla deploy` as a subprocess and assert that it succeeds."""
     command = [
         sys.executable,
         "-m",
@@ -75,7 +75,7 @@ async def test_a_module_is_deployed(tmp_path: Path, attic: Computer) -> None:
 
 @pytest.fixture
 def podman(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Podman's storage in a folder of the test's own."""
+    """Keep Podman's storage in the test's temporary directory."""
     for name, text in oci.podman_settings(tmp_path / "podman").items():
         monkeypatch.setenv(name, text)
 
@@ -83,7 +83,7 @@ def podman(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 @pytest.mark.parametrize("attic", ["container"], indirect=True)
 async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: Computer) -> None:
-    # The first process of a container is ended by SIGTERM only if it says how.
+    # A container's first process only exits on SIGTERM if it installs a handler.
     script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 8080 -h /www & wait"
     site = ["/bin/sh", "-c", script]
     archive = oci.write_archive(

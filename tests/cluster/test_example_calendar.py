@@ -1,4 +1,4 @@
-"""The shared calendar of `examples/calendar`: a CalDAV library that is not ours, through replicas that die."""
+"""A third-party CalDAV library uses `examples/calendar` while its replicas fail."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ END:VCALENDAR
 
 
 class Diary:
-    """The calendar as it is at one address. Blocking, like the libraries."""
+    """A blocking CalDAV client for one address."""
 
     def __init__(self, address: str, headers: dict[str, str]) -> None:
         self.url = f"http://{address}"
@@ -48,7 +48,7 @@ class Diary:
         self._client = caldav.DAVClient(url=f"{self.url}/", headers=headers)
 
     def calendar(self) -> caldav.Calendar:
-        """Found as every client finds it: from the principal."""
+        """Discover the calendar through the principal, as real clients do."""
         (calendar,) = self._client.principal().calendars()
         return calendar
 
@@ -68,7 +68,7 @@ class Diary:
         return {str(one["UID"]): str(one["SUMMARY"]) for one in components}
 
     def changed_since(self, token: str) -> tuple[str, set[str]]:
-        """The sync token of now, and whose address has something new since that one."""
+        """Return the current sync token, and the file names of the events that changed since `token`."""
         changes = self.calendar().objects_by_sync_token(token or None)
         return changes.sync_token, {str(one.url).rpartition("/")[2] for one in changes}
 
@@ -100,14 +100,14 @@ async def all_show(diaries: list[Diary], wanted: dict[str, str]) -> None:
         async def shows(diary: Diary = diary) -> bool:
             try:
                 return await asyncio.to_thread(diary.summaries) == wanted
-            except (DAVError, OSError):  # The replica that was asked had just died.
+            except (DAVError, OSError):  # The replica that received the request has just died.
                 return False
 
         await eventually(shows, f"{wanted} at {diary.url}")
 
 
 async def edited_at_once(diaries: list[Diary]) -> str:
-    """Both change what both have seen, at the same moment; the one edit that all replicas agree on."""
+    """Edit one event on both replicas at once, and return the version on which they converge."""
     seen = [await asyncio.to_thread(diary.etag, "lunch") for diary in diaries]
     assert seen[0] is not None and seen[0] == seen[1]
     texts = ["Lunch with Anna", "Lunch with Ben"]
@@ -144,7 +144,7 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
     await asyncio.to_thread(two.edit, "lunch", "Late lunch")
     await all_show(diaries, {"lunch": "Late lunch"})
     assert (await asyncio.to_thread(two.changed_since, token))[1] == {"lunch.ics"}
-    # Who has not seen the edit cannot undo it, at whichever replica.
+    # A client with a stale ETag cannot overwrite the edit on any replica.
     assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_Match=first) == 412
     assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_None_Match="*") == 412
     agreed = await edited_at_once(diaries)
@@ -154,14 +154,14 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
     await asyncio.to_thread(one.delete, "lunch")
     await all_show(diaries, {"dinner": "Dinner"})
 
-    # What was written through a computer that is no more is there, and it goes on, by the gateway as people use it.
+    # Writes made through the failed node survive, and the calendar keeps working through the gateway.
     doors[1].close()
     group[1].unplug()
     left = Diary((await group[0].ask(lambda client: client.node())).gateway, SENT_BY_CLIENTS)
     await all_show([left], {"dinner": "Dinner"})
 
     async def edited() -> bool:
-        # An edit with a condition is never repeated by the gateway: who sent it to the dead one does it again.
+        # The gateway never retries a conditional write, so the client must retry if it reached the dead node.
         try:
             await asyncio.to_thread(left.edit, "dinner", "Supper")
         except (DAVError, OSError):
@@ -170,7 +170,8 @@ async def test_a_calendar_edited_through_two_replicas(group: list[Computer], tmp
 
     await eventually(edited, "an edit at the replica that is left")
     await all_show([left, one], {"dinner": "Supper"})
-    # And at the port that `colla open` names for programs which cannot find `*.localhost`.
+    # It also works on the forwarded port that `colla open` offers to programs that cannot resolve
+    # `*.localhost`.
     forward = await group[0].ask(lambda client: client.forward("calendar"))
     await asyncio.to_thread(Diary(f"127.0.0.1:{forward.port}", {}).edit, "dinner", "Feast")
     await all_show([left], {"dinner": "Feast"})

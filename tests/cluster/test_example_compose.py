@@ -1,4 +1,4 @@
-"""`examples/compose`: images built here, deployed from the Compose file to two computers, each with an engine of its own."""
+"""Builds `examples/compose` and deploys it to two nodes, each with its own container engine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ EXAMPLE = FOLDER / "compose"
 
 
 class Engine:
-    """Podman with its storage in a folder of its own."""
+    """Podman with its own storage directory."""
 
     def __init__(self, folder: Path) -> None:
         self.settings = oci.podman_settings(folder)
@@ -64,7 +64,7 @@ async def group(
     yield found
     for computer, engine in found:
         computer.unplug()
-        # What an engine started is nobody's child: it would outlive the computer that it belonged to.
+        # Containers are not descendants of the node, so they would outlive it.
         await engine.run("podman", "rm", "--all", "--force", "--time", "0")
 
 

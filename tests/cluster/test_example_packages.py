@@ -1,4 +1,4 @@
-"""Examples whose Python packages come from an index, deployed by `colla deploy` itself: they travel, and survive a loss."""
+"""Examples with packages from an index are deployed with `colla deploy` and survive the loss of a node."""
 
 from __future__ import annotations
 

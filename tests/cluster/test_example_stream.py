@@ -1,4 +1,4 @@
-"""The stream of `examples/stream` plays in a browser on, across the death of the computer that it was playing from."""
+"""The video of `examples/stream` keeps playing in a browser when the node that serves it dies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = [
 
 @pytest.fixture
 async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
-    """Somebody who only watches, and two computers that serve."""
+    """Yield one node that only watches and two that serve."""
     viewer, *serving = computers = [Computer(tmp_path, name) for name in ("viewer", "home1", "home2")]
     viewer.found("circle", "hashing", everything(()))
     await viewer.up()
@@ -51,7 +51,7 @@ async def two_replicas(viewer: Computer) -> dict[str, str] | None:
 
 
 async def plays_until(page: Page, seconds: float) -> None:
-    """Wait until the film is there; a film that stands still or broke off never comes there."""
+    """Wait until playback reaches this position, which a stalled or failed video never does."""
     await page.wait_for_function(f"document.getElementById('video').currentTime >= {seconds}", timeout=90_000)
 
 
@@ -84,7 +84,7 @@ async def test_the_stream_plays_on_when_its_computer_dies(group: list[Computer],
         asked_before = len(served)
         victim.unplug()
         died_at = float(await page.evaluate("document.getElementById('video').currentTime"))
-        # More than was in its buffer: it has asked others since.
+        # This is longer than the buffer, so the player must have fetched from another replica.
         await plays_until(page, died_at + 16)
         await page.screenshot(path=tmp_path / "playing.png")
         quality = await page.evaluate(

@@ -1,4 +1,4 @@
-"""The examples that need no other program: deployed to two computers, of which one dies; the other goes on with all of them."""
+"""The self-contained examples are deployed to two nodes, and keep working when one of them dies."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 async def asked(
     computer: Computer, service: str, path: str, method: str = "GET", **more: Any
 ) -> bytes | None:
-    """The answer through the computer's gateway; None unless it is 200."""
+    """Return the response body from the node's gateway, or None unless the status is 200."""
     gateway = (await computer.ask(lambda client: client.node())).gateway
     headers = {"Host": f"{service}.localhost"}
     async with (
@@ -44,7 +44,7 @@ async def asked(
 
 
 async def all_answer(computer: Computer) -> bool:
-    """Each of the three does what it is for."""
+    """Return whether all three examples respond, and assert that their responses are correct."""
     page = await asked(computer, "docs", "/docs/how-to/deploy-a-web-site.html")
     picture = await asked(computer, "mandelbrot", "/?x=-0.7436&y=0.1318&zoom=300")
     counts = await asked(computer, "words", "/", "POST", data="Grüß dich,\nÖ".encode())
@@ -52,7 +52,7 @@ async def all_answer(computer: Computer) -> bool:
         return False
     assert b"<h1" in page and b"Deploy a web site" in page
     assert picture[:2] == b"BM" and len(picture) == 54 + 480 * 320 * 3
-    assert len(set(picture[54:])) > 20  # Not one colour: there is something to see.
+    assert len(set(picture[54:])) > 20  # The picture is not a single color.
     assert json.loads(counts) == {"words": 3, "lines": 2, "characters": 12}
     return True
 

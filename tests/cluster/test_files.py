@@ -1,4 +1,4 @@
-"""Files of the group on real processes: put and get while computers are killed, damage that is found and healed."""
+"""Object storage on real nodes: put and get while nodes are killed, and repair of corruption."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MIB = 1024 * 1024
 
 
 def make_file(path: Path, mebibytes: int, seed: int = 1) -> Path:
-    """Bytes that do not repeat."""
+    """Write a file of random bytes, so that no chunks are deduplicated."""
     random = Random(seed)
     with path.open("wb") as file:
         for _ in range(mebibytes):
@@ -51,7 +51,7 @@ async def five(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 
 @pytest.fixture
 async def alone(tmp_path: Path) -> AsyncIterator[list[Computer]]:
-    """Three computers that nobody else uses."""
+    """Yield three nodes for a single test."""
     computers = await make_group(tmp_path, "hashing", 3)
     yield computers
     for computer in computers:
@@ -60,7 +60,7 @@ async def alone(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Computer]]:
-    """Three computers for several tests: each uses names of its own and leaves them running."""
+    """Yield three nodes that several tests share. Each test uses its own names and leaves them running."""
     computers = asyncio.run(make_group(tmp_path_factory.mktemp("trio"), "hashing", 3))
     yield computers
     for computer in computers:
@@ -78,12 +78,12 @@ async def has_copies(computer: Computer, name: str, count: int) -> bool:
 
 
 def chunk_files(computer: Computer) -> list[Path]:
-    """Every stored chunk, manifests among them."""
+    """Return the paths of all stored chunks, including manifests."""
     return sorted(path for path in (computer.folder / "objects" / "chunks").rglob("*") if path.is_file())
 
 
 def holders(computers: list[Computer], object_id: str) -> list[Computer]:
-    """Who has the whole object on its disk."""
+    """Return the nodes that store the complete object."""
     return [one for one in computers if (one.folder / "objects" / "held" / object_id).exists()]
 
 
@@ -109,7 +109,7 @@ async def test_a_flipped_bit_in_any_stored_file_is_found_never_served_and_healed
     good = {path: path.read_bytes() for path in files}
     for seed, path in enumerate(files):
         flip_bit(path, seed)
-    # Only damaged copies are left at Ben's; who gets the object from there gets it right nevertheless.
+    # All of Ben's chunks are corrupt, but a download must still succeed.
     await carl.ask(lambda client: client.get("things", tmp_path / "out"))
     await ben.ask(lambda client: client.check_objects())
     assert sorted(path.name for path in files) == sorted(_quarantined(ben))
@@ -120,7 +120,7 @@ async def test_a_flipped_bit_in_any_stored_file_is_found_never_served_and_healed
     await eventually(is_healed, "every file is as it was")
     again = await ben.ask(lambda client: client.check_objects())
     assert (again.chunks, again.damaged) == (len(files), 0)
-    # Every copy has other damage: together they still have all of it.
+    # Corrupt different chunks on each node, so that together they still have everything.
     for number, computer in enumerate(trio):
         for place, path in enumerate(chunk_files(computer)):
             if place % 3 == number:
@@ -237,7 +237,7 @@ async def test_what_is_sealed_opens_for_its_recipients_only(trio: list[Computer]
 async def test_an_object_survives_any_two_holders_during_and_after_the_put(
     five: list[Computer], tmp_path: Path, mebibytes: int
 ) -> None:
-    """The first two who are asked die in the middle; then two of the three who kept it."""
+    """The first two nodes that fetch it die during the put, and later two of the three holders die."""
     anna, *others = five
     source = make_file(tmp_path / "large", mebibytes)
     putting = asyncio.create_task(anna.ask(lambda client: client.put(source, "large", transfer="put")))
@@ -247,16 +247,17 @@ async def test_an_object_survives_any_two_holders_during_and_after_the_put(
     put = await putting
     left = [one for one in five if one not in first[:2]]
     assert put.copies == put.wanted == 3
-    # On a quick machine one of the dead had acknowledged its copy before it died: two are left, which may do for long.
+    # On a fast machine, one node may acknowledge its copy before it dies, which leaves only two for a long
+    # time.
     kept = holders(left, put.object)
     assert len(kept) >= 2
     for computer in first[:2]:
-        # They come back with empty disks: whatever is on them later was made again.
+        # They return with empty disks, so any later copy on them was re-created.
         shutil.rmtree(computer.folder / "objects")
         await computer.up()
     for computer in five:
         await eventually(lambda one=computer: sees(one, 5), f"{computer.name} sees all again")
-    # Two of the holders die for good. The last one that is left gives the object, and copies are made again.
+    # Two holders die permanently. The last one serves the object, and new copies are made.
     dead, survivors = [one for one in left if one is not kept[-1]], [kept[-1], *first[:2]]
     for computer in dead:
         computer.unplug()
@@ -273,7 +274,7 @@ async def test_an_object_survives_any_two_holders_during_and_after_the_put(
 
 
 async def _begun(computers: list[Computer]) -> list[Computer] | None:
-    """Those that hold a part or more of a large object, once there are two."""
+    """Return the nodes that store part of a large object, or None if there are fewer than two."""
     found = [one for one in computers if len(chunk_files(one)) > 2]
     return found if len(found) >= 2 else None
 
@@ -293,7 +294,7 @@ async def test_a_put_goes_on_after_its_node_and_its_client_were_killed(
     await eventually(half, "a part is stored")
     client.kill()
     await client.wait()
-    # The put belongs to the node: it goes on without whoever asked.
+    # The node owns the transfer, so it continues without the client.
     (running,) = await anna.ask(lambda one: one.transfers())
     assert (running.kind, running.name) == ("put", "large")
     assert anna.process is not None
@@ -309,7 +310,7 @@ async def test_a_put_goes_on_after_its_node_and_its_client_were_killed(
     assert put.copies == 3
     now = {path: path.stat().st_mtime_ns for path in chunk_files(anna)}
     assert all(now[path] == at for path, at in kept.items()), "and was not stored again"
-    # The other way: a get is killed in the middle and goes on.
+    # An interrupted download resumes too.
     for computer in alone:
         await eventually(lambda one=computer: has_copies(one, "large", 3), "all have it")
     newcomer = Computer(tmp_path, "home9")
@@ -341,7 +342,7 @@ async def _has_chunks(computer: Computer, count: int) -> bool:
 
 
 async def test_a_full_disk_is_refused_clearly(trio: list[Computer], tmp_path: Path) -> None:
-    """The last one: afterwards nobody gives any room."""
+    """This test must run last, because it leaves the shared nodes without disk capacity."""
     for computer in trio:
         async with computer.client() as client:
             gives = (await client.node()).contribution

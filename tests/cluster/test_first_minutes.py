@@ -1,4 +1,6 @@
-"""Somebody founds a group at a terminal, on a computer that forbids bubblewrap as Ubuntu does, and deploys a first site."""
+"""A user creates a group interactively and deploys a site, on a machine that blocks bubblewrap like
+Ubuntu.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ FORBIDDEN = '#!/bin/sh\necho "bwrap: setting up uid map: Permission denied" >&2\
 
 
 def colla(computer: Computer, *words: str) -> str:
-    """What it says beside its result to somebody who answers every question by Enter."""
+    """Run a command on a terminal, press Enter at every prompt, and return its standard error."""
     base = computer.home.parent
     env = {
         "PATH": f"{base}:{os.environ['PATH']}",

@@ -1,6 +1,7 @@
-"""`colla deploy .` alone: the quickstarts of frameworks run, and what is broken is told with its cause and the next step.
+"""`colla deploy .` runs framework quickstarts unchanged, and reports the cause and remedy of failures.
 
-A quickstart's folder is made as its page makes it (with uv for pip), once: it stays in pytest's cache (`--cache-clear` makes it anew).
+Each quickstart is created as its documentation describes, with uv instead of pip. It stays in pytest's cache
+until `--cache-clear`.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def colla(computer: Computer, *words: object) -> Result:
 
 
 def deploy(computer: Computer, folder: Path, files: dict[str, str], *words: str) -> Result:
-    """The program has all the time that a busy computer needs, unless its files say otherwise."""
+    """Write the files and deploy them, with a long start period unless they include their own colla.toml."""
     for name, text in ({"colla.toml": "healthcheck.start_period_s = 300"} | files).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -145,7 +146,7 @@ def quickstart(name: str, cache: pytest.Cache) -> Path:
 
 
 async def streamlit_writes(url: str) -> None:
-    """Its script runs only for a browser that asks for it by WebSocket."""
+    """Wait for the script's output. Streamlit only runs the script when a WebSocket client requests it."""
     host = url.split("/")[2]
     address, headers = f"ws://127.0.0.1:{host.partition(':')[2]}/_stcore/stream", {"Host": host}
     async with (
@@ -212,7 +213,7 @@ def test_php_hands_out_no_secrets(attic: Computer, tmp_path: Path) -> None:
         refused.value.close()
 
 
-# -- ways to fail
+# -- failures
 
 SOON = {"colla.toml": "healthcheck.start_period_s = 8"}
 RUN = {"Procfile": "web: ./run"}

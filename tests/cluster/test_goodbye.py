@@ -1,4 +1,4 @@
-"""A computer that is stopped on real processes: politely, and whatever hangs."""
+"""A real node shuts down gracefully, and also when parts of it hang."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster]
 
 
 async def follow(computer: Computer, first: asyncio.Event) -> list[types.NoticeReport]:
-    """All notices until the node ends the stream; raises when it breaks off instead."""
+    """Collect node events until the node ends the stream. Raise if the connection breaks instead."""
     found = []
     async with computer.client() as client:
         async for notice in client.notices():
@@ -43,7 +43,7 @@ async def test_who_follows_the_notices_holds_up_no_goodbye(tmp_path: Path) -> No
 
         listening = asyncio.create_task(wait_for_goodbye())
         assert await right.stop() == 0
-        # The stream was ended, not cut by a node that had waited for its end in vain.
+        # The node ended the stream cleanly, instead of dropping it after a timeout.
         assert any(notice.kind == "node_online" for notice in await following)
         await gone.wait()
         listening.cancel()
@@ -88,7 +88,7 @@ async def test_down_ends_whatever_hangs_and_says_what_it_waits_for(
 
 
 def test_a_thread_that_never_returns_keeps_no_process(tmp_path: Path) -> None:
-    """As one that waits for a disk."""
+    """The thread stands in for one that is blocked on a disk."""
     program = f"""
 import pathlib, threading
 from colla.node import last_seconds

@@ -1,4 +1,4 @@
-"""What a service's program asks of the group from inside its sandbox: names on which replicas agree, events, places."""
+"""The workload API as a sandboxed program sees it: shared keys, events and service discovery."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 
 
 class Program:
-    """One replica, which passes on what it is told to ask."""
+    """Makes workload API requests through one specific replica."""
 
     def __init__(self, replica: str, gateway: str, cookie: str) -> None:
         self.replica, self.gateway, self.cookie = replica, gateway, cookie
@@ -74,7 +74,7 @@ class Program:
         asked = {"method": method, "path": path, "body": body, "headers": names, "only": self.replica}
 
         async def told_by_it() -> Any:
-            # Until the gateway knows of this replica, another answers, and does nothing.
+            # Until the gateway knows this replica, another one receives the request and ignores it.
             url, host = f"http://{self.gateway}/", {"Host": "app.localhost", "Cookie": self.cookie}
             async with (
                 aiohttp.ClientSession() as session,
@@ -115,7 +115,8 @@ async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Comput
     assert (status, own["service"], own["group"]) == (200, "app", "circle")
     assert (await one.ask("GET", "self", X_Colla_Token="wrong"))[0] == 403
 
-    # Only one of two that make the same name wins; the other one sees it and changes it on purpose.
+    # Only the first creation of a key succeeds. The other replica must read it and then update it
+    # conditionally.
     status, first, _ = await one.ask("PUT", "keys/notes/a.txt", "first", If_None_Match="*")
     assert status == 200 and first["durable_nodes"] >= 1
 
@@ -153,11 +154,11 @@ async def test_replicas_agree_by_names_and_speak_to_the_group(group: list[Comput
                 assert notice.text == "app: the disk of the printer is full"
                 break
 
-    # It reaches the service that it uses, wherever that runs: one of the two is on another computer.
+    # Both replicas reach the service that they use, although it is on another node for one of them.
     for program in (one, two):
         assert (await program.ask("USE", "COLLA_USES_OUR_PAGES"))[:2] == (200, "what it uses")
 
-    # The token holds when the agent comes back; the program has gone on meanwhile.
+    # The program keeps running across an agent restart, and its token stays valid.
     async with group[0].client() as client:
         await client.shut_down(keep_replicas=True)
     assert group[0].process is not None

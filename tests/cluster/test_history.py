@@ -1,6 +1,7 @@
-"""Going back, taking away and bringing back, by the commands and by the page, on real computers.
+"""Rollback, export and restore of volumes on real nodes, through the CLI and the dashboard.
 
-Anna's wiki runs in her attic, or at her friends'. She sits at her laptop, which gives nothing, and so never has a seat.
+Anna's wiki runs on `attic` or on her friends' nodes. She works on `laptop`, which contributes nothing and so
+never stores the volume.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 def unpacked(archive: Path) -> tuple[list[str], dict[str, str]]:
-    """Sentences and secrets, without colla."""
+    """Return the sentences and the secrets in an exported archive, read without colla."""
     database = archive.with_suffix(".db")
     with tarfile.open(archive) as tar:
         for name in tar.getnames():

@@ -1,7 +1,7 @@
-"""Two ordinary homes meet, and nobody touches a router: the table of docs/explanation/homes.md, row by row.
+"""Nodes behind home routers connect without manual setup, as in docs/explanation/nat-traversal.md.
 
-A home is described by words: what its router speaks (see `routers.py`), `symmetric`, `ipv6`, and `shared` for a router whose
-outside address is the provider's.
+A site is described by keywords: its router's protocols (see `routers.py`), `symmetric`, `ipv6`, and `shared`
+for carrier-grade NAT.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ asyncio.run(main())
 
 
 def always(*row: str) -> object:
-    """Only what is not slow is a `partition` test: those are never left out."""
+    """Mark a fast case as a `partition` test, which CI must never skip."""
     return pytest.param(*row, marks=pytest.mark.partition)
 
 
@@ -49,7 +49,7 @@ def slow(*row: str) -> object:
 
 
 class Running:
-    """A program on a computer, and what it has said so far."""
+    """A Python program that runs in a node's namespace, with its output captured in a file."""
 
     def __init__(self, computer: Computer, stack: ExitStack, *words: str, typed: str = "") -> None:
         self._said = computer.home.with_suffix(".said")
@@ -73,7 +73,7 @@ class Running:
 
 
 class Town:
-    """Homes with one computer each."""
+    """A network of NAT sites with one node each."""
 
     def __init__(self, base: Path, stack: ExitStack) -> None:
         self.base, self.stack = base, stack

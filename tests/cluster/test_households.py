@@ -1,4 +1,4 @@
-"""Applications with their databases, from ordinary Compose files, lose their computer while people write, and no confirmed post."""
+"""Compose apps with databases lose their node during writes, without losing a confirmed post."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ while True:
 
 
 async def got(browser: aiohttp.ClientSession, url: str) -> str:
-    """Ask until that is there."""
+    """Repeat a GET request until the status is 200, and return the body."""
 
     async def there() -> str:
         async with browser.get(url, headers={"Accept": "text/html,*/*"}) as answer:
@@ -111,7 +111,7 @@ async def got(browser: aiohttp.ClientSession, url: str) -> str:
 
 
 async def writer_and_other(street: Street, service: str) -> tuple[Home, Home]:
-    """Once all three have the data."""
+    """Wait until all three nodes have the volume and the images. Return the primary and one standby."""
 
     async def seated() -> bool:
         report = await street.homes[0].ask(lambda client: client.data(service))
@@ -128,7 +128,9 @@ async def writer_and_other(street: Street, service: str) -> tuple[Home, Home]:
 
 
 async def posting_through_a_death(writer: Home, *people: Callable[[str], Awaitable[bool]]) -> set[str]:
-    """The posts that were confirmed: of each person ten before it, and three after it."""
+    """Kill the primary after ten posts per client, wait for three more each, and return the confirmed
+    posts.
+    """
     confirmed: list[list[str]] = [[] for _ in people]
     waited_s: list[float] = []
 
@@ -165,7 +167,7 @@ async def posting_through_a_death(writer: Home, *people: Callable[[str], Awaitab
 
 
 async def owners_differ(street: Street, service: str, dead: Home, other: Home, file: str) -> None:
-    """The database's file belongs to user 999 of the containers on both, who is somebody else to each computer."""
+    """Assert that container user 999 owns the file on both nodes, although its host uid differs."""
     (name,) = await located(other, service)
     (successor,) = (home for home in street.homes if home.name == name)
     assert successor.first_id != dead.first_id
@@ -222,7 +224,7 @@ async def test_python_with_postgresql_and_redis() -> None:
 
 
 async def logged_in(browser: aiohttp.ClientSession, url: str) -> Callable[[str], Awaitable[bool]]:
-    """By WordPress's own form; returns what publishes a post as its editor does."""
+    """Log in through the WordPress form, and return a function that publishes a post as the editor does."""
     (action,) = re.findall(r'id="loginform" action="([^"]+)"', await got(browser, f"{url}/wp-login.php"))
     assert action.startswith(url)
     async with browser.post(

@@ -1,6 +1,6 @@
-"""The line of an invitation brings the inviter's bundle, and nothing else, to the invited alone.
+"""An invite's install command downloads exactly the inviter's bundle, and works only for the invitee.
 
-The bundle here is a script that tells what it was given; `make bundle-test` tries the real one.
+The bundle here is a script that prints its input. `make bundle-test` tests the real one.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def invite(computer: Computer) -> tuple[str, types.InstallReport]:
 
 
 async def knock(port: int) -> bytes | None:
-    """What a stranger is told; None where nobody listens."""
+    """Return the response to a request without a valid path, or None if nothing is listening."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /0123456789abcdef0123 HTTP/1.0\r\n\r\n")

@@ -1,4 +1,4 @@
-"""A second user on another data folder joins with one ticket and deploys; strangers are refused."""
+"""A second member joins with a join token and deploys a service. Nodes without a token are refused."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def founder(tmp_path: Path) -> AsyncIterator[Computer]:
 
 
 def colla(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run the CLI as a person does."""
+    """Run the CLI as a subprocess."""
     command = [sys.executable, "-m", "colla", *words, "--home", str(home)]
     return subprocess.run(command, capture_output=True, text=True, env=dict(os.environ))
 
@@ -62,7 +62,7 @@ async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path
         status, text = await page(gateway, "web")
         assert status == 200
         assert "ben's page" in text
-        # The laptop gives nothing: the replica runs in the attic, and is seen from there too.
+        # The laptop contributes nothing, so the replica runs on `attic`. Both gateways reach it.
         assert (await second.ask(lambda client: client.node())).replicas == 0
         assert (await founder.ask(lambda client: client.node())).replicas == 1
         assert (await page((await founder.ask(lambda client: client.node())).gateway, "web"))[0] == 200
@@ -86,14 +86,15 @@ async def test_a_ticket_admits_one_person_only(tmp_path: Path, founder: Computer
 
 @pytest.mark.extended
 async def test_killed_again_and_again_while_joining(tmp_path: Path, founder: Computer) -> None:
-    """Wherever the power fails, the ticket still works for this computer, and it joins once."""
+    """Whenever the power fails, the join token stays valid for this node, which joins exactly once."""
     ticket = (await founder.ask(lambda client: client.invite(types.InviteRequest()))).ticket
     second = Computer(tmp_path, "laptop")
     second.prepare(ticket, everything(), member="ben")
     try:
         for after_s in (0.5, 0.7, 0.9, 1.1):
             second.start()
-            await asyncio.sleep(after_s)  # No wait for a condition: the moment of the power failure.
+            # This sleep chooses the moment of the power failure; it does not wait for a condition.
+            await asyncio.sleep(after_s)
             second.unplug()
         assert (await second.up()).joined
         entries = await founder.ask(lambda client: client.computers())
@@ -103,7 +104,7 @@ async def test_killed_again_and_again_while_joining(tmp_path: Path, founder: Com
 
 
 async def test_a_strangers_node_is_refused(tmp_path: Path, founder: Computer) -> None:
-    """Somebody who knows the group's id and a member's address, but has no ticket."""
+    """The node knows the group id and a member's address, but has no join token."""
     report = await founder.ask(lambda client: client.node())
     stranger = Computer(tmp_path, "stranger")
     stranger.found("circle", "hashing", everything(), member="eve")

@@ -1,4 +1,4 @@
-"""Programs that others wrote, unchanged and from their own packages: one command deploys each, and its computer burns twice while people write."""
+"""Unmodified third-party apps are deployed with one command, and lose their primary twice during writes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The running local API keeps to its own OpenAPI description: schemathesis asks it everything, rightly and wrongly.
+"""Schemathesis checks the local API of a real node against its OpenAPI document.
 
-One real node serves the API; the requests come from its description alone, in the same order every time.
+The valid and invalid requests are generated from the document alone, in a deterministic order.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ CHECKS = [
 ]
 REQUEST_TIMEOUT_S = 45.0
 EXAMPLES = 10
-"""Of each operation, right ones and as many wrong ones."""
+"""The number of valid requests per operation, and also the number of invalid ones."""
 SERVICE = "web"
 DOCUMENT = json.loads(json.dumps(document(ROUTES)))
 OPERATIONS: dict[str, Any] = {
@@ -76,7 +76,7 @@ SETTINGS = settings(
 
 
 class SocketAdapter(BaseAdapter):
-    """Carries requests over a Unix socket, whatever the address says."""
+    """A `requests` adapter that sends everything over one Unix socket, regardless of the URL's host."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -169,11 +169,11 @@ def test_the_api_does_what_its_description_says(
 
 
 def with_what_exists(name: str, case: schemathesis.Case, computer: Computer) -> None:
-    """Chance names nothing that exists, and files of this computer only by accident: none of those is to be read."""
+    """Point some random names at existing resources, and keep random paths away from this machine's files."""
     if len(str(case.path_parameters.get("name", ""))) % 2 and name != "delete_services_name":
         case.path_parameters["name"] = SERVICE
     if case.query and case.query.get("follow") in (True, "true"):
-        case.query["follow"] = False  # What is followed has no end.
+        case.query["follow"] = False  # A followed stream never ends.
     body = case.body if isinstance(case.body, dict) else {}
     there: dict[str, Any] = {
         "path": str(computer.home.parent / SERVICE),

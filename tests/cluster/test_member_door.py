@@ -1,4 +1,4 @@
-"""The member's own door on a real node: who gets in, and what a browser does when pages of others attack through it."""
+"""Local authentication at a real node's gateway, including cross-origin attacks through a browser."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ LISTEN = """url => new Promise(done => {
 
 @pytest.fixture
 async def board(tmp_path: Path) -> AsyncIterator[Computer]:
-    """One computer with a private notice board, and somebody's static page beside it."""
+    """Yield a node that runs a private notice board and an unrelated static site."""
     [computer] = await make_group(tmp_path, "hashing", 1, ("process", "static"))
     program, pages = tmp_path / "program", tmp_path / "pages"
     program.mkdir()
@@ -81,7 +81,7 @@ async def board(tmp_path: Path) -> AsyncIterator[Computer]:
 
 
 async def curl(port: str, *arguments: str, user: int | None = None) -> tuple[str, str]:
-    """Status and body of what `curl` is told by the board, run as that user."""
+    """Request the board with `curl` as the given uid, and return the status and the body."""
     command = ("curl", "-s", "-H", "Host: board.localhost", "-w", "\n%{http_code}", *arguments)
     done = await asyncio.to_thread(
         subprocess.run, (*command, f"http://127.0.0.1:{port}/"), capture_output=True, text=True, user=user
@@ -91,7 +91,7 @@ async def curl(port: str, *arguments: str, user: int | None = None) -> tuple[str
 
 
 async def opened(computer: Computer) -> str:
-    """The address to which `colla open board` leads."""
+    """Return the URL that `colla open board` prints."""
     command = (sys.executable, "-m", "colla", "open", "board", "--home", str(computer.home))
     return (await asyncio.to_thread(subprocess.check_output, command, text=True)).split()[0]
 
@@ -119,7 +119,7 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
     port = await port_of(board)
     own, neighbour = f"http://board.localhost:{port}/", f"http://neighbour.localhost:{port}/"
 
-    # As `colla open` leaves one open for programs that do not know `*.localhost`.
+    # `colla open` creates such a forward for programs that cannot resolve `*.localhost`.
     forward = (await board.ask(lambda client: client.forward("board"))).port
     forwarded = f"http://127.0.0.1:{forward}/"
 
@@ -144,7 +144,7 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
         for door in (port, forward):
             assert (await tab.goto(f"http://evil.example:{door}/")).status == 421
         await tab.goto(neighbour)
-        # Nothing was written; and the member's own page, also by a link from elsewhere, does what it always did.
+        # Nothing was written, and the service's own page still works, even when reached by an external link.
         await tab.set_content(f'<a href="{own}">board</a>')
         await tab.click("a")
         await tab.wait_for_url(own)
@@ -156,7 +156,7 @@ async def test_pages_of_others_can_neither_read_nor_write_through_a_members_brow
         await tab.goto(await opened(board))
         assert '"by": "anna", "cookie": null, "notes": ["mine"]' in await tab.content()
 
-        # The page of an origin that the service lists acts as the member; no other one does for that.
+        # Only pages from the service's allowed origins act as the member.
         await deploy(
             board,
             board.home.parent / "program",
@@ -183,7 +183,7 @@ async def test_a_browser_of_another_user_gets_in_by_a_code_that_counts_once(boar
     port = await port_of(board)
     own = f"http://board.localhost:{port}/"
     entrance = (await board.ask(lambda client: client.entrance("board"))).url
-    # The browser itself runs as root here: a small relay of another user makes its connections theirs.
+    # The browser runs as root, so a relay under another uid makes its connections appear to be that user's.
     relaying = await asyncio.create_subprocess_exec(
         "python3", "-c", RELAY, port, stdout=subprocess.PIPE, user=65534, cwd="/"
     )
@@ -197,7 +197,7 @@ async def test_a_browser_of_another_user_gets_in_by_a_code_that_counts_once(boar
             assert (await tab.goto(own)).status == 403
             assert (await tab.goto(entrance)).status == 200
             assert tab.url == own and '"by": "anna", "cookie": null' in await tab.content()
-            # From one service to the next by itself, but not for somebody who comes with the same code.
+            # The login carries over to other services, but the link cannot be used a second time.
             assert (await tab.goto(f"http://neighbour.localhost:{port}/")).status == 200
             other = await (await browser.new_context()).new_page()
             assert (await other.goto(entrance)).status == 403

@@ -1,4 +1,4 @@
-"""Real processes: who is removed is cut off at once; what it wrote unseen vanishes, what was seen stays."""
+"""A removed member is disconnected at once. Only those of its writes that the remover had seen remain."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.cluster]
 
 
 async def catalogue(computer: Computer) -> dict[str, tuple[str, bool]]:
-    """Each service's owner, and whether it is active."""
+    """Return service name -> (owner, whether it is active)."""
     services = await computer.ask(lambda client: client.services())
     return {service.name: (service.owner, service.active) for service in services}
 
@@ -27,7 +27,7 @@ async def members(computer: Computer) -> dict[str, str]:
 
 
 async def cut_off(computer: Computer) -> str | None:
-    """Why the computer does not belong any more, once it has no link to anybody."""
+    """Return why the node is no longer in the group, or None while it is a member or has a link."""
     report = await computer.ask(lambda client: client.node())
     others = [one for one in await computer.ask(lambda client: client.computers()) if not one.me]
     return report.join_problem if not report.joined and not any(one.path for one in others) else None

@@ -1,4 +1,4 @@
-"""The notes of a wiki go with it through all that moves it: an update, a crash of the agent, a death, a drain."""
+"""A wiki keeps its notes through an update, an agent crash, a node failure and a drain."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
 
 async def serving(town: Town, but: str = "") -> tuple[Computer, str]:
-    """Where the wiki runs, as another replica than that one, once it has taken more notes and is seen to have lost none."""
+    """Wait for a replica other than `but`, check that it accepts notes and lost none, and return
+    (node, id).
+    """
 
     async def found() -> tuple[Computer, str] | None:
         places = await located(town.living[-1], "wiki")

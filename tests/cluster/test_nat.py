@@ -1,4 +1,7 @@
-"""Homes behind routers joined by one ticket each: a public computer introduces them, or carries their packets."""
+"""Nodes behind NAT join with one token each.
+
+A public node helps them connect directly, or relays for them.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,14 @@ RELAY_PORT = 3340
 
 
 def no_executor(relay: str = "") -> Contribution:
-    """All that `everything` gives except running replicas, so that the test decides where they run."""
+    """Return a full contribution without the executor, so that the test controls where replicas run."""
     agents = tuple(agent for agent in everything().agents if agent is not AgentKind.EXECUTOR)
     return msgspec.structs.replace(everything(), agents=agents, relay=relay)
 
 
 @asynccontextmanager
 async def computers_of(tmp_path: Path, places: dict[str, list[str]]) -> AsyncIterator[dict[str, Computer]]:
-    """Computers by name, in namespaces that hold until the end; not started."""
+    """Yield unstarted nodes by name, each with its namespace prefix, and kill them on exit."""
     found = {name: Computer(tmp_path, name, prefix) for name, prefix in places.items()}
     try:
         yield found
@@ -42,20 +45,20 @@ async def computers_of(tmp_path: Path, places: dict[str, list[str]]) -> AsyncIte
 
 
 async def join(computer: Computer, inviter: Computer, contribution: Contribution) -> None:
-    """One ticket from `inviter`, wherever that one is."""
+    """Start a node that joins with a token from `inviter`."""
     answer = await inviter.ask(lambda client: client.invite(types.InviteRequest()))
     computer.prepare(answer.ticket, contribution, member=f"member-of-{computer.name}")
     await computer.up()
 
 
 async def paths(computer: Computer) -> dict[str, str]:
-    """How this computer is linked with each other one that is not absent."""
+    """Return the link type to each other node that is online or suspected, by node name."""
     reports = await computer.ask(lambda client: client.computers())
     return {one.name: one.path for one in reports if not one.me and one.phase in ("online", "suspected")}
 
 
 async def expect(computer: Computer, **expected: str) -> None:
-    """Wait until the computer is linked with exactly these, in these ways."""
+    """Wait until the node has links to exactly these nodes, with these link types."""
     seen: dict[str, str] = {}
 
     async def probe() -> bool:
@@ -70,13 +73,13 @@ async def expect(computer: Computer, **expected: str) -> None:
 
 
 async def doctor(computer: Computer, subject: str) -> list[types.DoctorLine]:
-    """What the computer's doctor says about a subject."""
+    """Return the findings of `colla doctor` on one subject."""
     lines = await computer.ask(lambda client: client.doctor())
     return [line for line in lines if line.subject == subject]
 
 
 async def apart(computer: Computer, name: str) -> bool:
-    """Whether the doctor says that no link gets through to that computer, and what would help."""
+    """Return whether `colla doctor` reports the named node as unreachable and suggests a relay."""
     lines = await doctor(computer, "links")
     return any(name in line.text and "--relay" in line.hint for line in lines if line.verdict == "warning")
 
@@ -89,8 +92,10 @@ def site_in(tmp_path: Path) -> Path:
 
 
 async def served(computer: Computer, name: str) -> None:
-    """Wait until the computer's own gateway serves the site. It has patience: when a relay was away, iroh pauses up to
-    half a minute before it tries that one again, which can be neither told nor seen.
+    """Wait until the node's own gateway serves the site.
+
+    This can be slow: after a relay outage, iroh backs off for up to 30 seconds, which cannot be observed or
+    configured.
     """
     try:
         page = await eventually(lambda: fetch(computer, name), f"{name} is served at {computer.name}")
@@ -119,7 +124,7 @@ async def test_homes_meet_directly_and_stay_together_without_the_public_computer
             await public.up()
             await join(a1, public, everything())
             await join(a2, public, everything())
-            # The ticket comes from behind a router and names the public computer too.
+            # This join token comes from behind a NAT, and also lists the public node.
             await join(b, a1, no_executor())
             for computer in by_name.values():
                 others = {name: "direct" for name in by_name if name != computer.name}

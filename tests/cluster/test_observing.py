@@ -1,4 +1,4 @@
-"""What replicas write and use, merged from all computers that run them, and whom it is shown to."""
+"""Logs, stats and exec across all nodes that run a service, and who may use them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def lines_of(computer: Computer, lines: int = 200) -> list[types.LogLineRe
 
 
 async def ask_until_each_answered(computer: Computer, seen: dict[str, None], count: int) -> None:
-    """Requests go to replicas by turns and by chance: ask until each has said that it was asked."""
+    """Send requests until `seen` has `count` entries, since the gateway chooses the replica."""
     gateway = (await computer.ask(lambda client: client.node())).gateway
     port = (await computer.ask(lambda client: client.forward("app"))).port
     async with aiohttp.ClientSession() as session:
@@ -87,7 +87,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[Computer], tmp_path: P
     assert {report.node for report in used} == set(runs)
     assert all(report.memory_bytes and report.processes for report in used)
 
-    # Commands run beside the replicas where the owners of their computers allow it.
+    # Exec only works on nodes whose owners allow it.
     async def told(node: str, *words: str) -> types.ExecOutputReport:
         async with group[0].client() as client:
             outputs = [output async for output in client.exec("app", words, node=node)]
@@ -103,7 +103,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[Computer], tmp_path: P
         assert await told(node, "ls") == types.ExecOutputReport(node, "app.py\n", 0)
     assert others and "No replica" in (await told_problem(group[0], "nowhere"))
 
-    # A follower hears what is written from now on, wherever.
+    # Following the logs shows new lines from any node.
     heard: dict[str, None] = {}
 
     async def follow() -> None:
@@ -121,7 +121,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[Computer], tmp_path: P
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)
 
-    # Others see what runs on their own computer, and are told why there is no more.
+    # Other members see only their own node's logs, and a note that explains why.
     stranger = next(each for each in group[1:])
     told = await lines_of(stranger)
     elsewhere = [line for line in told if line.node != stranger.name]

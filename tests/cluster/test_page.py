@@ -1,4 +1,7 @@
-"""Every page and every action in Chromium, against one real group of three. The last test ends that group."""
+"""Every dashboard page and action in Chromium, against one real group of three.
+
+The last test ends the group.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: f
 REFUSED = re.compile(
     r"Failed to load resource: .* status of (4\d\d|503) .*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|connect-back|leave)"
 )
-"""Chromium itself notes each refusal: those that the tests provoke, and of a question that crossed the end of its service."""
+"""Expected console errors: rejections that tests provoke, and requests that race with a service's removal."""
 
 pytestmark = [
     pytest.mark.cluster,
@@ -43,13 +46,13 @@ async def club(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Club]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def tab(club: Club, request: pytest.FixtureRequest) -> AsyncIterator[Page]:
-    """Whatever a test does: no error on the console, no request to outside."""
+    """Yield the browser tab, and assert afterward that it logged no errors and made no external requests."""
     errors: list[str] = []
     asked: set[str | None] = set()
 
     def logged(message: ConsoleMessage) -> None:
         text = f"{message.text} {message.location['url']}"
-        # Who has left is refused, and then gone.
+        # After leaving the group, the node rejects requests and then exits.
         left = request.node.name.endswith("leaves") and text.startswith("Failed to load resource")
         if message.type == "error" and not left and not REFUSED.fullmatch(text):
             errors.append(text)
@@ -72,7 +75,7 @@ async def says(tab: Page, text: str) -> None:
 
 
 async def confirm(tab: Page, name: str) -> None:
-    """By keyboard, which the question puts on No."""
+    """Press a button and confirm by keyboard. The confirmation initially focuses "No"."""
     await tab.get_by_role("button", name=name, exact=True, disabled=False).press("Enter")
     await tab.locator("button:focus", has_text="No").wait_for()
     await tab.keyboard.press("Shift+Tab")
@@ -236,7 +239,7 @@ async def test_what_happens_is_what_the_picture_had_said(club: Club, tab: Page) 
     async def everywhere(*places: str) -> bool:
         return all([set(await located(attic, name)) == set(places) for name in SITES])
 
-    # All runs on the two others, and this one has no room at first.
+    # Everything runs on the other two nodes, and this one has no capacity at first.
     await attic.ask(lambda client: client.contribute(replace(everything(), paused=True)))
     await eventually(lambda: everywhere("cellar", victim))
     await club.visit("")
@@ -270,7 +273,7 @@ async def test_what_is_left_behind_is_taken_over_and_the_last_one_leaves(club: C
     await button(tab, "Take it over").click()
     await tab.get_by_role("definition").filter(has_text="anna").wait_for()
     await club.visit("mine")
-    # Else it waits for a third computer to take what runs here.
+    # Without pausing, leaving would wait for a third node to take over the replicas.
     await button(tab, "Pause").click()
     await confirm(tab, "Leave the group")
     await confirm(tab, "Leave all the same")

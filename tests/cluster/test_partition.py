@@ -1,4 +1,4 @@
-"""Real processes cut from each other: both sides keep the service, and after healing one master remains."""
+"""Both sides of a real network partition keep a service running, and one master remains after healing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 async def group_of(
     tmp_path: Path, election: str, count: int
 ) -> AsyncIterator[tuple[Network, list[Computer]]]:
-    """A group with one node on each of `count` computers, each in a namespace of its own."""
+    """Start a group of `count` nodes, each in its own network namespace."""
     with Network() as network:
         computers = [Computer(tmp_path, f"home{n}", network.add(f"home{n}")) for n in range(1, count + 1)]
         try:
@@ -41,13 +41,13 @@ async def group_of(
 
 
 async def running(computer: Computer, name: str) -> int:
-    """How many replicas the master, asked from this computer, counts as running."""
+    """Return the number of running replicas that the master reports to this node."""
     async with computer.client() as client:
         return len((await client.service(name)).locations)
 
 
 async def facts(client: Client) -> list[tuple[str, bool, int, int]]:
-    """The catalogue as this node has it."""
+    """Return this node's service catalog as (name, active, replica count, version)."""
     return [(s.name, s.active, s.replicas_wanted, s.version) for s in await client.services()]
 
 
@@ -73,7 +73,7 @@ async def test_both_sides_of_a_cut_keep_the_service_and_agree_after_healing(
             page = await eventually(lambda c=computer: fetch(c, "web"), f"{computer.name} is served")
             assert "our site" in page
 
-        # Both sides go on changing the catalogue while they are apart.
+        # Both sides change the service catalog during the partition.
         await deploy(left[0], site, "left", 1)
         await deploy(right[0], site, "right", 1)
 
@@ -103,7 +103,7 @@ async def one_master(computers: list[Computer], name: str) -> bool:
 
 
 async def exactly(computers: list[Computer], name: str, count: int) -> bool:
-    """Whether exactly so many replicas run, by what the computers themselves report."""
+    """Return whether exactly `count` replicas run, according to the nodes' own reports."""
     reports = [await computer.ask(lambda client: client.node()) for computer in computers]
     others = 2  # the services "left" and "right", one replica each
     return sum(report.replicas for report in reports) == count + others

@@ -1,4 +1,4 @@
-"""A phone in a network namespace of its own uses private services with a pass: by a real browser, and by a CalDAV library."""
+"""A phone in its own network namespace uses private services with an access token, by browser and CalDAV."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Board(http.server.BaseHTTPRequestHandler):
     do_POST = do_GET
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Board).serve_forever()
 """
-# One question from any port, as Android asks (RFC 6762, section 6.7).
+# A one-shot mDNS query from an arbitrary port, as Android sends it (RFC 6762, section 6.7).
 LOOK_UP = r"""
 import select, socket, sys
 asking = socket.socket(type=socket.SOCK_DGRAM)
@@ -64,7 +64,7 @@ House = tuple[Network, Computer, Computer]
 
 @pytest.fixture
 async def house(tmp_path: Path) -> AsyncIterator[House]:
-    """Anna's computer runs everything, Ben's nothing."""
+    """Yield the network, Anna's node, which runs all services, and Ben's node, which runs none."""
     with Network() as network:
         anna, ben = (Computer(tmp_path, name, network.add(name)) for name in ("attic", "hall"))
         network.add("phone")
@@ -164,7 +164,7 @@ async def test_a_calendar_program_has_a_password_at_any_gateway(house: House, tm
 
     await eventually(lambda: known_as("valid"), "Ben's computer knows the pass")
     await ben.ask(lambda client: client.contribute(replace(GIVES_NOTHING, gateway="0.0.0.0:8080")))
-    # Another pass keeps the calendar's port open when the first is gone.
+    # A second token keeps the calendar's port open after the first is revoked.
     await ben.ask(lambda client: client.give_pass(types.PassRequest("another")))
     url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])

@@ -1,4 +1,4 @@
-"""A holder that starts again in the middle of a put, on real nodes."""
+"""A real node restarts while it is fetching its copy of an object."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_it_is_asked_again(tmp_path: Path) -> None:
         before, node = files(), psutil.Process(putter.process.pid)
         putting = asyncio.create_task(putter.ask(lambda client: client.put(film)))
         await eventually(lambda: files() > before, "the holder fetches")
-        # Who stands still misses nobody: it is as if the holder were back at once, however slow this computer is.
+        # A suspended node detects no failures, so the restart seems instant to it even on a slow machine.
         node.suspend()
         holder.unplug()
         await holder.up()

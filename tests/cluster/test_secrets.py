@@ -1,4 +1,4 @@
-"""A secret reaches the program, a change and another executor too; on no disk and in no command line is it ever to be read."""
+"""Secrets reach the program after changes and failovers, and never appear on disk or in a command line."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ async def group(tmp_path: Path) -> AsyncIterator[list[Computer]]:
 
 
 def colla(computer: Computer, *words: str, said: str) -> None:
-    """Run the command as a person does, with this on its standard input."""
+    """Run the CLI as a subprocess with this text on its standard input."""
     command = [sys.executable, "-m", "colla", *words, "--home", str(computer.home)]
     done = subprocess.run(command, input=said, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def betrayals(computers: list[Computer]) -> list[str]:
-    """Where a value is to be read: files, command lines."""
+    """Return the files and command lines that contain a secret value."""
     values = [value.encode() for value in (FIRST, SECOND)]
     files = [path for one in computers for path in one.home.rglob("*") if path.is_file()]
     found = [str(path) for path in files if any(value in path.read_bytes() for value in values)]
@@ -90,7 +90,7 @@ async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: l
 
 
 async def answers(computers: list[Computer], text: str) -> bool:
-    """Whether whoever is asked says this."""
+    """Return whether the service responds with `text` through every node's gateway."""
     return all([await page(computer, "shop") == text for computer in computers])
 
 

@@ -1,4 +1,4 @@
-"""On real nodes: what a program keeps is its own, and nobody takes more of a computer than its owner lets them."""
+"""On real nodes, a service's keys are private, and no member exceeds its share of a node."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), H
 
 
 class Group:
-    """Computers that are called as their members are, and may write `NAMES` names."""
+    """A group whose nodes are named after their members and have a quota of `NAMES` object names."""
 
     def __init__(self, base: Path) -> None:
         self.base = base
@@ -79,14 +79,14 @@ class Group:
         return computer
 
     async def run(self, owner: Computer, **more: Any) -> str:
-        """Deploy the program; returns the folder of its names."""
+        """Deploy the program, and return the prefix of its object names."""
         written = await deploy(
             owner, self.app, "app", 1, environment="process", command=("python3", "app.py"), **more
         )
         return f".services/{written.service}"
 
     async def put(self, computer: Computer, name: str, content: bytes) -> str:
-        """ "kept", or why not."""
+        """Store an object, and return "kept" or the error code."""
         (self.base / "file").write_bytes(content)
         try:
             await computer.ask(lambda client: client.put(self.base / "file", name=name, replace=True))
@@ -95,7 +95,7 @@ class Group:
         return "kept"
 
     async def get(self, computer: Computer, name: str) -> str:
-        """The content, or why not."""
+        """Return the content of an object, or the error code."""
         await eventually(lambda: computer.ask(lambda client: client.objects(name)), f"{name} is known")
         try:
             await computer.ask(lambda client: client.get(name, self.base / "got", replace=True))
@@ -113,7 +113,7 @@ async def group(tmp_path: Path) -> AsyncIterator[Group]:
 
 
 async def program(computer: Computer, name: str, content: str = "") -> str:
-    """What the group answers the program that writes a name, or reads it."""
+    """Make the program write a key, or read it if `content` is empty. Return the status and the body."""
     url = f"http://{(await computer.ask(lambda client: client.node())).gateway}/{name}"
 
     async def told() -> str:
@@ -136,7 +136,7 @@ async def colla(computer: Computer, *words: str) -> str:
 
 
 async def fate(computer: Computer, name: str, refusal: str) -> str:
-    """ "runs" or "refused", as soon as one of them is so."""
+    """Wait until the service runs or is refused for this reason, and return "runs" or "refused"."""
 
     async def known() -> str:
         if await located(computer, name):

@@ -1,4 +1,4 @@
-"""From a catalogue on the web to a working app: by three taps in Chromium, again by the command, and from a dropped Compose file."""
+"""Installs an app from a catalog through the dashboard and the CLI, and from an uploaded Compose file."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def catalogue(request: web.BaseRequest) -> web.Response:
 
 
 async def opens(club: Club) -> None:
-    """Wait for the link to the app; a refusal fails."""
+    """Wait for the link to the app, and fail if an error appears instead."""
     await club.tab.get_by_role("link", name="Open").or_(club.tab.get_by_role("alert")).wait_for()
     assert await club.tab.get_by_role("alert").all_inner_texts() == []
 

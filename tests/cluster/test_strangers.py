@@ -1,4 +1,4 @@
-"""Who knows nothing of a group is told nothing of it, and nobody's word makes a node knock wherever they like."""
+"""Non-members learn nothing about a group, and no peer can make a node connect to arbitrary addresses."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CODEC = Codec(ADMISSION_MESSAGES, FRAME_BYTES_MAX)
 
 
 class Mallory(Recorder):
-    """Has links as a node has, and says on them what she likes."""
+    """An attacker with real links who sends arbitrary admission messages."""
 
     links: IrohLinks
 
@@ -58,7 +58,7 @@ async def mallory() -> AsyncIterator[Mallory]:
 
 @pytest.fixture
 async def two(tmp_path: Path) -> AsyncIterator[tuple[Computer, Computer]]:
-    """The founder's computer, not started yet, and one that may join."""
+    """Yield the founder's node, not yet started, and a node that may join."""
     attic, cellar = Computer(tmp_path, "attic"), Computer(tmp_path, "cellar")
     attic.found("circle", "hashing", everything(()))
     yield attic, cellar
@@ -91,7 +91,7 @@ async def test_a_stranger_is_told_nothing(two: tuple[Computer, Computer], mallor
     node = NodeId(bytes.fromhex(report.node))
     await eventually(lambda: mallory.links.dial(node, (f"127.0.0.1:{report.port}",)), "she is at the door")
     await mallory.frames_from(node, 1)
-    # She asks at once, and again after she has said to it what it said to her.
+    # She requests a proof at once, and again after replaying the node's own greeting.
     mallory.say(node, ProofWanted(), mallory.told(node)[0], ProofWanted())
     await mallory.until(lambda: node in mallory.closed)
     said["at the door"] = b"".join(mallory.frames[node])
@@ -102,7 +102,7 @@ async def test_a_stranger_is_told_nothing(two: tuple[Computer, Computer], mallor
 
 @pytest.mark.extended
 async def test_refusals_send_a_joiner_to_few_places(two: tuple[Computer, Computer], mallory: Mallory) -> None:
-    """Even those of somebody who knows the group."""
+    """The bound also holds for an attacker who knows the group id."""
     attic, cellar = two
     await attic.up()
     ticket, her = read_ticket(await invite(attic)), mallory.links

@@ -1,4 +1,4 @@
-"""What a group survives on real processes: killed agents, dead computers, cold starts, damaged disks, leaving owners."""
+"""A real group survives agent crashes, node failures, cold starts, corrupt disks and drains."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ async def test_with_one_of_two_computers_dead_everything_can_be_managed(
     await deploy(left, site, "web", 2)
     await eventually(lambda: full(right, "web", 2), "both run a replica")
     left.unplug()
-    # Nothing waits for a majority: the survivor creates, modifies, deactivates, activates, scales and eliminates.
+    # No operation needs a majority: the survivor creates, modifies, deactivates, activates and removes a
+    # service.
     written = await deploy(right, site, "notes", 1)
     assert written.created
     await eventually(lambda: page(right, "notes"), "what was created is served")
@@ -71,7 +72,7 @@ async def test_with_one_of_two_computers_dead_everything_can_be_managed(
         with pytest.raises(CollaError, match="no service"):
             await client.service("notes")
     assert "our site" in (await eventually(lambda: page(right, "web"), "the other service goes on"))
-    # The dead computer comes back and learns all of it.
+    # The failed node returns and catches up.
     await left.up()
 
     async def learnt() -> bool:
@@ -87,7 +88,7 @@ async def test_replicas_go_on_while_the_agent_restarts(pair: list[Computer], sit
     await eventually(lambda: full(left, "web", 2), "both run a replica")
     before = await located(left, "web")
     assert right.process is not None
-    # Only the agent dies: its environment program and the replica in it go on.
+    # Only the agent dies. Its environment and the replica keep running.
     os.kill((await right.ask(lambda client: client.node())).pid, signal.SIGKILL)
     right.process.wait()
     await right.up()
@@ -141,7 +142,7 @@ async def test_who_drains_keeps_serving_until_others_do(pair: list[Computer], si
         await client.contribute(msgspec.structs.replace(contribution, draining=True))
 
     async def moved() -> bool:
-        # Whoever asks while the replica moves is served.
+        # Requests succeed while the replica moves.
         assert await page(other, "web") is not None
         return set(await located(other, "web")) == {other.name}
 

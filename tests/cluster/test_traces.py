@@ -1,4 +1,4 @@
-"""What was done in a group can be read afterwards, and a ticket cannot be read meanwhile."""
+"""Actions in a group appear in the audit log, and join tokens stay out of the process list."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def two(tmp_path: Path) -> AsyncIterator[tuple[Computer, Computer]]:
 
 
 async def shell(computer: Computer, line: str) -> str:
-    """What is printed when a person types this there."""
+    """Run a shell command line for this node, and return its output."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     env = os.environ | {"PATH": path, "COLLA_HOME": str(computer.home), MARK: str(computer.home)}
     done = await asyncio.to_thread(subprocess.run, "sh", input=line, env=env, capture_output=True, text=True)

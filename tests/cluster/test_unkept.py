@@ -1,4 +1,4 @@
-"""A service that writes where nothing is kept: its owner is told what to add."""
+"""If a service writes outside any volume, its owner is shown the setting to add."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program on a real node tries to get into its owner's home by the way to the Internet."""
+"""A program on a real node cannot reach the owner's LAN through the egress proxy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from patience import eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 
 ALONE = ("unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
-"""No packet leaves: what is let through finds no route, which is 502."""
+"""A namespace without routes, so no packet leaves and every permitted request gets a 502."""
 HOME, OUTSIDE = "93.184.216.34", "93.184.216.35"
 KNOCKS = """
 import os, socket, sys

@@ -1,4 +1,4 @@
-"""Who asks a service is said by the node that serves it: a member and a member's program try to be somebody else."""
+"""The serving node sets the identity headers, so neither a member nor a program can impersonate another."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
 
-# Like many small programs, it does not read a body that it does not expect.
+# Like many small programs, this one does not read an unexpected request body.
 PROGRAM = """
 import http.client, http.server, os
 class Greeter(http.server.BaseHTTPRequestHandler):
@@ -88,7 +88,7 @@ async def test_nobody_asks_in_anothers_name(group: list[Computer]) -> None:
     assert 'used_by = ["till--member-of-home2"]' in answers["program"]
     assert 'protocol = "tcp"' in await told(port, "PING\r\n")
 
-    # A short name may be anybody's tomorrow: it means a service of one's own.
+    # Another member could take a short name later, so it only refers to the owner's own services.
     with pytest.raises(CollaError, match="no service"):
         await run_at_home(anna, "shop", used_by=("till",))
     await run_at_home(anna, "shop", used_by=("till--member-of-home2",))

@@ -1,4 +1,4 @@
-"""Bombs on real nodes that have no control groups: held by other means, or not let in."""
+"""Without cgroups, a node contains fork bombs and memory hogs by other means, or refuses to run them."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ for file in (shared, nameless) * 40:
     os.write(file, piece)
 signal.pause()
 """
-"""Too much for its limit only if all three places count."""
+"""This program exceeds its limit only if heap, /dev/shm and memfd memory are all counted."""
 ASKS = """
 import sys, urllib.request as web
 print(web.urlopen(web.Request(f"http://{sys.argv[1]}/", headers={"Host": "forks.localhost"})).read().decode())
@@ -74,7 +74,7 @@ async def test_an_ordinary_user_s_node_holds_forks_and_memory() -> None:
             await computer.up()
             await run(computer, "forks", FORKS)
             await eventually(lambda: located(computer, "forks"))
-            # Its door lets in no other user, not even root.
+            # The gateway admits no other user, not even root.
             gateway = (await computer.ask(lambda client: client.node())).gateway
             assert 10 < int(await eventually(lambda: nobody.python("-c", ASKS, gateway).stdout)) < 20
             await run(computer, "eats", EATS)
@@ -86,7 +86,7 @@ async def test_an_ordinary_user_s_node_holds_forks_and_memory() -> None:
 
 
 async def test_where_nothing_counts_processes_no_stranger_s_program_runs(tmp_path: Path) -> None:
-    """The kernel counts none of root's."""
+    """The kernel does not enforce the process limit for root."""
     attic, other = Computer(tmp_path, "attic", HIDDEN), Computer(tmp_path, "other")
     attic.found("choir", "hashing", everything(()))
 

@@ -1,4 +1,4 @@
-"""What the tests of the house share: where the project is, and its source as syntax trees."""
+"""Fixtures for the convention tests: the project root and its parsed source files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @dataclass(frozen=True)
 class Source:
-    """One Python file of the project: its path from the project's folder, text and syntax tree."""
+    """A Python file of the project: its path relative to the root, its text, and its syntax tree."""
 
     path: str
     text: str
@@ -33,17 +33,17 @@ def root() -> Path:
 
 @pytest.fixture(scope="session")
 def core_sources() -> list[Source]:
-    """The pure core, from model to agents."""
+    """Return the sources of the pure packages, `model` and `core`."""
     return read_sources(*(f"src/colla/{package}" for package in ("model", "core")))
 
 
 @pytest.fixture(scope="session")
 def product_sources() -> list[Source]:
-    """All that is shipped."""
+    """Return all shipped sources."""
     return read_sources("src")
 
 
 @pytest.fixture(scope="session")
 def all_sources() -> list[Source]:
-    """All Python of the project."""
+    """Return the sources of the product, tests, benchmarks and tools."""
     return read_sources("src", "tests", "benchmarks", "tools")

@@ -1,4 +1,4 @@
-"""The audit of dependencies fails for a vulnerability, and for nothing else; what it could not ask, it says."""
+"""The dependency audit fails only for a vulnerability, and reports when it could not check."""
 
 from __future__ import annotations
 

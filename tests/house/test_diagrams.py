@@ -1,4 +1,4 @@
-"""Tables of transitions are read as they stand, and a line that is none is named."""
+"""Tests for parsing state transition tables and rendering them as diagrams."""
 
 from __future__ import annotations
 

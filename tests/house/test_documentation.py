@@ -1,4 +1,4 @@
-"""Every shell block of the README and the tutorial works when it is typed in, and every link leads somewhere."""
+"""Every shell block of the README and the tutorial runs, and every relative link resolves."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-# The only commands that may stand in a block that is not run here: they fetch and install the project,
-# run all tests (and so these), or take minutes and are run elsewhere.
+# The only commands allowed in a skipped block. They fetch and install the project, run all tests (including
+# these), or take minutes and are tested elsewhere.
 NEED_NOT_RUN = re.compile(
     r"(git clone .*|cd colla|export PATH=\S+/\.venv/bin:\S+|make( (bundle|demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
 )
@@ -35,14 +35,14 @@ def blocks() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def sessions() -> Iterator[dict[str, Any]]:
-    """The open session of the document being read: its blocks share one shell."""
+    """Hold the open session of the current document, whose blocks share one shell."""
     opened: dict[str, Any] = {}
     yield opened
     for session in opened.values():
         session.close()
 
 
-# The documents start nodes, so they take turns with the other tests that do.
+# The documents start nodes, so they must not run in parallel with other cluster tests.
 @pytest.mark.cluster
 @pytest.mark.parametrize(("document", "block"), list(blocks()))
 def test_block_runs(document: str, block: Any, sessions: dict[str, Any]) -> None:

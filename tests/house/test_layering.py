@@ -1,4 +1,4 @@
-"""The layers of ARCHITECTURE.md hold, and the core is pure: it sees its arguments and nothing else."""
+"""Imports respect the layers of ARCHITECTURE.md, and the core depends only on its arguments."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_imports_point_one_way(root: Path) -> None:
 
 
 def imported(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:
-    """The modules of ours that a module names in any import, also where only types are wanted or within a function."""
+    """Return the project modules that a module imports, including type-only and function-level imports."""
     found: dict[str, None] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -33,7 +33,7 @@ def imported(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:
 
 
 def test_no_import_leads_back(root: Path) -> None:
-    """Who reads a file can begin with what it imports, and comes to an end."""
+    """Without cycles, a reader can study every module after its dependencies."""
     files = [*(root / "src").rglob("*.py"), *(root / "lab").rglob("*.py")]
     names = {file: file.relative_to(root).with_suffix("").as_posix().removeprefix("src/") for file in files}
     modules = {
@@ -44,7 +44,7 @@ def test_no_import_leads_back(root: Path) -> None:
         name: [other for other in imported(tree, modules) if other != name] for name, tree in modules.items()
     }
     assert len(graph) > 100
-    graphlib.TopologicalSorter(graph).prepare()  # Raises `CycleError` with the modules of a circle.
+    graphlib.TopologicalSorter(graph).prepare()  # Raises `CycleError` with the modules of a cycle.
 
 
 def test_the_core_does_not_look_at_the_world(core_sources: list[Any]) -> None:

@@ -1,4 +1,4 @@
-"""The generated parts of the reference pages say what the program says; the Python example of the how-to guides works."""
+"""The generated reference pages match the code, and the Python example of the how-to guides runs."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_every_command_has_a_section(tool: ModuleType) -> None:
     assert all(f"### {name}\n" in text for name in names)
 
 
-# It starts a node, so it takes turns with the other tests that do.
+# It starts a node, so it must not run in parallel with other cluster tests.
 @pytest.mark.cluster
 def test_the_python_example_runs(tmp_path: Path) -> None:
     (example,) = re.findall(r"^```python\n(.*?)^```$", EXAMPLE.read_text("utf-8"), re.MULTILINE | re.DOTALL)

@@ -1,4 +1,4 @@
-"""A run of the tests tells what it left out, and CI fails where partition tests were left out for no reason."""
+"""Tests for the test runner: tiers, nightly parts, and failing CI on unjustified skips."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_wiki_goes_on():
 
 @pytest.fixture
 def project(tmp_path: Path, root: Path) -> Path:
-    """A project with our conftest and settings, and no tests yet."""
+    """Create a project with our conftest and settings, but no tests."""
     shutil.copy(root / "tests" / "conftest.py", tmp_path)
     shutil.copytree(root / "tests" / "support", tmp_path / "tests" / "support")
     settings = (root / "pyproject.toml").read_text("utf-8")
@@ -97,14 +97,14 @@ def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> 
     inherited = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))
     }
-    # With the usual temporary folder it would clear away what earlier runs of all tests have left, for a minute.
+    # With the default temporary directory, pytest would spend a minute deleting the files of earlier runs.
     command = [sys.executable, "-m", "pytest", f"--basetemp={project / 'temporary'}", *arguments]
     ended = subprocess.run(command, cwd=project, env=inherited | environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
 
 def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
-    """Also where the tests run in other processes than the one that tells of them."""
+    """The check also works when the tests run in xdist workers."""
     status, printed = run_tests(project, SKIPPED_PARTITION, "-n", "1", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
     assert "partition tests were skipped" in printed.rpartition("SKIPPED")[2], "not above hundreds of skips"
@@ -112,7 +112,7 @@ def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
 
 
 def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
-    for program in ("unshare", "ip"):  # Namespaces seem to work, wherever this runs.
+    for program in ("unshare", "ip"):  # Make the namespace probe succeed on any machine.
         (project / program).symlink_to(shutil.which("true") or "true")
     status, printed = run_tests(
         project, WITHOUT_THEIR_PROGRAMS, COLLA_REQUIRE_PARTITION="1", PATH=str(project)

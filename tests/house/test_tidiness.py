@@ -1,4 +1,4 @@
-"""The house rules of CONTRIBUTING.md that a machine can check."""
+"""The coding conventions of CONTRIBUTING.md that can be checked automatically."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import pytest
 
 FILE_LINES_MAX = 1500
 FUNCTION_LINES_MAX = 70
-# Written apart, so that this file does not find itself.
+# The markers are split so that this file does not match itself.
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")
 BY_OUR_NAME = re.compile(r"""\b((pip[3x]?|uv|tool) (install|add|run)|uvx)( +-\S+)* +['"]?colla\b|\bcolla\[""")
 TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
-# Never a part of a name: they say nothing about what a thing is.
+# These words are too vague to appear in any name.
 WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils", "manager", "managers", "worker", "workers"})
-# Never a whole name: too wide on their own, or kept for another concept (ARCHITECTURE.md).
+# These words are too broad to be a whole name.
 WORDS_NEVER_ALONE = WORDS_NEVER | {"state", "task", "host", "server", "misc", "common"}
-# What several modules may be called, since it means the same in each place: the core's side, the node's, the API's, the command's.
+# Several modules may share these names, because each covers the same concept in a different layer.
 NAMES_OF_ONE_MEANING = frozenset({
     "__init__", "__main__", "computer", "environment", "members", "messages", "mounts",
     "objects", "page", "passes", "replicas", "requests", "seat", "services",
@@ -37,7 +37,7 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
 
 
 def words(name: str) -> list[str]:
-    """`ReplicaReady` and `replica_ready` are both ["replica", "ready"]."""
+    """Split a name into lowercase words: `ReplicaReady` and `replica_ready` become ["replica", "ready"]."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
 
 
@@ -46,7 +46,7 @@ def badly_named(name: str) -> bool:
 
 
 def open_matches(tree: ast.Module) -> Iterator[int]:
-    """Lines of `match` statements that choose by class and let what they do not know fall through silently."""
+    """Yield the lines of `match` statements that have class patterns but no default case."""
     for node in ast.walk(tree):
         if not isinstance(node, ast.Match):
             continue
@@ -61,7 +61,9 @@ def by_class(pattern: ast.pattern) -> bool:
         case ast.MatchClass(cls=ast.Name(id=name)):
             return (
                 not name.islower()
-            )  # `str()` and the like are a choice by kind, and the rest goes on below.
+            # Patterns such as `str()` select built-in types, and other values are handled after the
+            # statement.
+            )
         case ast.MatchClass():
             return True
         case ast.MatchOr(patterns=patterns):
@@ -109,7 +111,7 @@ def test_nothing_is_left_for_later(root: Path) -> None:
 
 
 def test_nobody_is_told_to_install_what_bears_our_name_on_the_index(root: Path) -> None:
-    """That name is not ours."""
+    """The name `colla` on PyPI does not belong to this project."""
     assert all(BY_OUR_NAME.search(way.format("colla")) for way in ("pip install -U {}", "{}[wasm]", "uvx {}"))
     below = [path for folder in (*FOLDERS, "examples", "lab") for path in (root / folder).rglob("*")]
     texts = [path for path in (*below, *root.glob("*")) if path.suffix in TEXT_SUFFIXES and path.is_file()]

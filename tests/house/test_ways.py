@@ -1,4 +1,4 @@
-"""What one reads to follow a repair is found by watching one, and is the same each time."""
+"""Tests for the call path recorder, and for the call paths that ARCHITECTURE.md describes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 @pytest.mark.extended
 def test_the_way_of_a_repair(tool: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
     files = tool.passed("repair")
-    # From the agents' door to the decision to start another replica; nothing of the simulator is read.
+    # The path runs from the agents' entry point to the placement decision, and excludes the simulator.
     agents, decide, group = (
         str(Path(inspect.getfile(tool.named(name))).relative_to(tool.PACKAGE))
         for name in (tool.AGENTS, "Situation", tool.GROUP)
@@ -36,7 +36,7 @@ def test_the_way_of_a_repair(tool: ModuleType, capsys: pytest.CaptureFixture[str
 
 
 def test_what_the_garbage_collector_calls_answers_no_request(tool: ModuleType) -> None:
-    """It runs anywhere, so also in the HTTP server: now and then a deploy seemed to pass one file more."""
+    """Regression: a collection inside the HTTP server sometimes added a file to the deploy call path."""
     free_garbage_apart()
     recorder = tool.Recorder()
     recorder.begin()
@@ -54,7 +54,7 @@ FILES = re.compile(r"`([a-z_/]+\.py)`")
     ("way", "most"), [("repair", 15), pytest.param("deploy", 35, marks=pytest.mark.cluster)]
 )
 def test_the_architecture_tells_the_way(tool: ModuleType, way: str, most: int) -> None:
-    """Each file that it names is passed, and in ten lines; nobody has to open more files than these targets say."""
+    """The description has at most ten steps and names only files on the path, which has a bounded length."""
     told = ARCHITECTURE.partition(f"## The way of a {way}")[2].partition("\n## ")[0].partition("\n`tools")[0]
     files = tool.passed(way)
     assert FILES.findall(told)

@@ -1,4 +1,4 @@
-"""Gives tests the laboratory of `records_lab`, as a module."""
+"""Provides the record replication harness, `records_lab`, as a fixture."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ import records_lab
 
 @pytest.fixture(scope="session")
 def lab() -> ModuleType:
-    """The module `records_lab`."""
+    """Return the module `records_lab`."""
     return records_lab

@@ -1,4 +1,4 @@
-"""Inputs that fuzzing learnt are fed again, and mutations of them. `python -m fuzz` finds new ones (folder `fuzz`)."""
+"""Replays the fuzzing corpus and random mutations of it. `python -m fuzz` finds new inputs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def corpus(name: str) -> list[bytes]:
 
 
 def mutated(data: bytes, other: bytes, rng: Random) -> bytes:
-    """A few bytes changed, taken away, or taken from another input."""
+    """Return `data` with a few bytes changed, deleted, or spliced in from `other`."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 5)):
         at = rng.randrange(len(changed) + 1)

@@ -1,4 +1,4 @@
-"""Membership is a pure function of the set of records, and tickets do not survive mangling."""
+"""Membership is a pure function of the set of records, and corrupted join tokens are rejected."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EXPIRES_S = 2_000_000_000.0
 
 
 class Held:
-    """Records in a given order, without a book."""
+    """A minimal record source that returns records in the order given."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -33,7 +33,7 @@ class Held:
 
 
 class Author:
-    """A node that writes records of its own log, each a second after the one before."""
+    """A node that signs consecutive records in its own membership log."""
 
     def __init__(self, group: GroupId, secret: SecretKey, member: SecretKey) -> None:
         self.group, self.secret, self.member = group, secret, member
@@ -53,7 +53,7 @@ def key(number: int) -> SecretKey:
 
 @cache
 def history() -> tuple[GroupId, tuple[Record, ...], bytes]:
-    """Two members besides the founder; a ticket of the founder's raced by both; the loser admits another node."""
+    """Return a history in which two nodes race for one join token and the loser admits another node."""
     member, node = key(1), key(2)
     founded = found("club", Election.HASHING, member, node, "ada", "desk", Random(1), Instant(0.0, 1.0))
     group = founded.group
@@ -83,7 +83,7 @@ def history() -> tuple[GroupId, tuple[Record, ...], bytes]:
     invite(winner, key(14))
     admit(bob, winner, key(14), 150)
     records.append(ada.write(Settled(key(12).public, winner.id), next(clock)))
-    # Said later in the same log, so it does not count; and by one who has no say.
+    # Neither of these counts: the first comes later in the same log, and the second has no authority.
     records.append(ada.write(Settled(key(12).public, loser.id), next(clock)))
     records.append(eve.write(Settled(key(12).public, loser.id), next(clock)))
     return group, tuple(records), loser.id

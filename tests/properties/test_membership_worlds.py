@@ -1,6 +1,7 @@
-"""Small worlds of people who change who belongs, on sides that do not hear of each other.
+"""Small randomized simulations of concurrent membership changes across partitions.
 
-The hunt over thousands of them is `make chaos-membership`; what it found is named in `tests/unit/core/members/test_resolution.py`.
+`make chaos-membership` runs thousands of them. Its findings have regression tests in
+`tests/unit/core/members/test_resolution.py`.
 """
 
 from __future__ import annotations
@@ -28,16 +29,17 @@ def test_every_promise_is_kept(seed: int) -> None:
 
 
 def test_no_knot_gives_a_ticket_twice() -> None:
-    """Found by the hunt. A ticket's author let somebody in with it, another computer somebody else, and both were part of a knot:
-    who was let in by the other one removed a member, who was let in by the author removed the author.
+    """Regression: two admissions with one join token both counted when they were part of a dependency cycle.
 
-    Seniority chose the founder's admission before it was known whether the author's own counts; and then that one did, too.
+    The token's author admitted one node, and another node admitted a second. The second removed a member, and
+    the first removed the author. Seniority accepted the founder's admission before the author's own was
+    decided, and then accepted that one too.
     """
     assert run(Case(8075)).problems == ()
 
 
 def test_the_worlds_are_worth_looking_at() -> None:
-    """They are no better than what happens in them."""
+    """The simulations are only useful if they contain enough changes, void records and removals."""
     found = [run(Case(seed, twin=False)) for seed in range(2000, 2012)]
     assert sum(one.acts for one in found) > 50
     assert sum(one.void for one in found) > 40
@@ -46,7 +48,7 @@ def test_the_worlds_are_worth_looking_at() -> None:
 
 @cache
 def history(world: int) -> tuple[Fact, ...]:
-    """All facts of a world at its end."""
+    """Return all membership facts at the end of one simulation."""
     played = MembershipWorld(Case(3000 + world))
     played.play()
     played.meet_all()
@@ -57,7 +59,7 @@ def history(world: int) -> tuple[Fact, ...]:
 @given(st.integers(0, WORLDS - 1), st.floats(0.3, 1.0), st.integers(0, 2**32))
 @settings(max_examples=40, deadline=None)
 def test_any_part_of_what_was_said_is_judged_as_the_twin_does_it(world: int, share: float, seed: int) -> None:
-    """Also when records are missing: of whose past, of whose ticket, of whose admission."""
+    """This includes subsets that lack a fact's predecessors, join token or admission."""
     rng = Random(seed)
     facts = [fact for fact in history(world) if rng.random() < share]
     rng.shuffle(facts)

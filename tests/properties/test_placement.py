@@ -1,4 +1,4 @@
-"""Placement against a naive twin: for any group, the same executors are fit, and the chosen one is among the best."""
+"""Placement agrees with a naive reference model on eligibility, and chooses one of the best executors."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def specifications(draw: st.DrawFn) -> SignedSpecification:
 
 
 def naively_fit(one: Candidate, wanted: SignedSpecification) -> bool:
-    """Every constraint on its own line."""
+    """Return whether a candidate is eligible, with one line per constraint."""
     gives, capacity, limits = one.contribution, one.capacity, wanted.limits
     assert capacity is not None
     rules = [

@@ -1,4 +1,4 @@
-"""Merging and exchanging records, against any order of events that Hypothesis can think of."""
+"""Property tests for merging and exchanging records under arbitrary orders of events."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ pytestmark = pytest.mark.extended
 AUTHORS = 3
 NUMBERS_MAX = 5
 KEPT = Retention(3, 700)
-"""So little that every longer run of a stream drops records, by their number and by their bytes."""
+"""A retention so small that longer runs drop records, both by count and by size."""
 both = pytest.mark.parametrize("retention", [None, KEPT], ids=["by key", "stream"])
 
-# (author, log, number, key, tombstone, body, what its author claims to have seen of which log)
+# (author, log, number, key, tombstone, body, the position that the author claims to have seen of each log)
 CONTENT = st.tuples(
     st.integers(0, AUTHORS - 1),
     st.integers(0, 1),
@@ -35,7 +35,7 @@ CONTENT = st.tuples(
 
 
 def forged(lab: ModuleType, contents: list[Any]) -> list[Any]:
-    """Records as liars would write them, forked logs included; only what has no valid shape is left out."""
+    """Return records as Byzantine authors would write them, including forked logs, but all well-formed."""
     records = []
     for author, log, number, name, tombstone, body, claims in contents:
         seen = {lab.log_of(*of): upto for of, upto in claims.items() if of != (author, log) or upto < number}
@@ -98,7 +98,7 @@ def test_equal_sets_have_equal_views_and_hashes(
 def test_forged_sets_become_equal_in_sessions(
     retention: Retention | None, lab: ModuleType, contents: list[Any], data: st.DataObject
 ) -> None:
-    """Forked and lying logs too: whatever two nodes were given, one session makes them equal."""
+    """One anti-entropy session makes any two nodes equal, even with forked or dishonest logs."""
     records = forged(lab, contents)
     pair = lab.Lab(2, retention=retention)
     given_to = data.draw(st.lists(st.sampled_from([0, 1, 2]), min_size=len(records), max_size=len(records)))
@@ -115,7 +115,7 @@ def test_forged_sets_become_equal_in_sessions(
         assert [ended.complete for ended in box.ended] == [True]
 
 
-# Most steps are carried out to the disk and onto the wire at once; `slowly` leaves a node with effects undone.
+# Most operations perform their effects at once. `slowly` leaves effects queued on the node.
 SLOWLY = st.sampled_from([False, False, False, True])
 OPERATION = st.one_of(
     st.tuples(st.just("write"), st.integers(0, 2), st.sampled_from("abc"), SLOWLY),
@@ -180,7 +180,7 @@ def let_time_pass(group: Any, seconds: int) -> None:
 
 
 def check_frontiers(group: Any, lab: ModuleType) -> None:
-    """No frontier claims what is not held: of all that exists, what is live is held below it."""
+    """Assert that each node has every live record at or below the frontiers that it advertises."""
     in_memory = [record for box in group.boxes for record in box.book.all_records(lab.TOPIC)]
     live = lab.twin([*group.ever.values(), *in_memory], group.retention)
     for box in group.boxes:

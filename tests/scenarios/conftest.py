@@ -1,6 +1,6 @@
-"""What scenarios share: a group in virtual time with all safety checks on, for both elections and several seeds.
+"""Fixtures for simulated groups with all safety checks, for both election methods and several seeds.
 
-`COLLA_SCENARIO_SEEDS=50` runs fifty seeds of each instead of the usual few. A failure names the one that replays it.
+`COLLA_SCENARIO_SEEDS=50` runs fifty seeds instead of two. A failure prints the command that replays it.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from colla.sim.group import SimGroup
 
 SEEDS = int(os.environ.get("COLLA_SCENARIO_SEEDS", "2"))
 MEETING_S = 5.0
-"""Those who joined one after the other know each other after this time."""
+"""The time until nodes that joined one after another all know each other."""
 FORMING_S = 15.0
-"""A new group with a deployed service is consistent within this time."""
+"""The time within which a new group with one service must become consistent."""
 
 
 class Scenario:
-    """A group, its checkers, and waiting for consistency."""
+    """A simulated group with its safety checkers."""
 
     def __init__(self, group: SimGroup) -> None:
         self.group = group
@@ -32,7 +32,10 @@ class Scenario:
         self.services: dict[str, ServiceId] = {}
 
     def settle(self, within_s: float, stays_s: float = 3.0) -> float:
-        """Wait until the group is consistent and stays so; how long that took. No acknowledged write may be lost."""
+        """Wait until the group is consistent for `stays_s`, and return the seconds that it took to get there.
+
+        It also checks that no acknowledged write was lost.
+        """
         return settle(self.group, within_s, self.checks, stays_s)
 
 
@@ -52,7 +55,7 @@ def seed(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def new_scenario(request: pytest.FixtureRequest, election: Election, seed: int) -> NewScenario:
-    """`new_scenario(nodes, replicas=…)`: so many nodes of one member each, and the service `web` running."""
+    """Return a factory for groups with one member per node, which run `web` unless `replicas` is 0."""
 
     def new(nodes: int, replicas: int = 3, **options: object) -> Scenario:
         name = request.node.nodeid

@@ -1,6 +1,6 @@
-"""A member's node, changed in every message it can send, against a service that is entrusted to other computers.
+"""A member's Byzantine node attacks a service that is restricted to other nodes.
 
-It gets no secret and no request, and the service lives on: undisturbed while all is well, and repaired when one of its computers dies.
+It receives no secrets and no requests. The service is undisturbed, and recovers when one of its nodes dies.
 `make chaos-byzantine` runs a thousand seeds.
 """
 
@@ -28,7 +28,7 @@ REPAIRED_S = 30.0
 
 
 class Siege(Observer):
-    """The owner's computer and two that are named, one that only uses the service, and the liar's."""
+    """A group of the owner's node, two other allowed nodes, a client node, and the attacker."""
 
     def __init__(self, seed: int) -> None:
         replay = f"make chaos-byzantine ARGS='-k seed{seed:04}'"
@@ -71,12 +71,12 @@ class Siege(Observer):
         return {item.node for item in computer.core.user.locations(self.shop)}
 
     def is_whole(self) -> bool:
-        """Two replicas answer, and everybody finds these."""
+        """Return whether two replicas serve and every honest node knows exactly their locations."""
         serving = {one.node for one in self.named if one.serves(self.shop)}
         return len(serving) == 2 and all(self.found_by(one) == serving for one in self.honest if one.up)
 
     def turn(self) -> None:
-        """The liar lies; then time passes, and all that must never happen is looked for."""
+        """Send one round of forged messages, advance time, and check the safety invariants."""
         if self.rng.random() < 0.05:
             self.changed.forge(self.liar.clock.now())
         for send in self.changed.lies(self.liar.clock.now()):

@@ -1,4 +1,4 @@
-"""Messages and events reach everybody once and in order: those who were away, cut off, crashed, or came with an old disk."""
+"""Messages and events arrive once and in order, despite downtime, partitions, crashes and restored disks."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from colla.sim.computer import Computer
 from colla.sim.group import SimGroup
 
 RETURN_S = 5.0
-"""Who was away has everything so soon after coming back."""
+"""The time within which a returning node must have caught up."""
 
 
 @pytest.fixture
 def election() -> Election:
-    """Which election the group uses plays no part here."""
+    """Use one election method, since it does not affect these tests."""
     return Election.HASHING
 
 
@@ -36,13 +36,13 @@ def publish(group: SimGroup, author: Computer, data: bytes, topic: str = "shop.o
 
 
 def inbox(computer: Computer) -> list[str]:
-    """The texts in the order in which they came, as the member sees them."""
+    """Return the texts of the member's messages in order of arrival."""
     mailbox = computer.core.mailbox
     return [message.content.text if message.content else "?" for message in mailbox.inbox(0)]
 
 
 def received(group: SimGroup, computer: Computer, topic: str = "shop.orders") -> list[bytes]:
-    """The data of all events of the topic at that computer, page by page as a program asks."""
+    """Return the payloads of all events of a topic on this node, fetched page by page."""
     data: list[bytes] = []
     after = 0
     while True:
@@ -60,7 +60,7 @@ def count(computer: Computer, kind: str = "published") -> int:
 
 
 def kill_at_write(computer: Computer, number: int, *, power: bool) -> None:
-    """Let the computer die before its `number`-th write to the disk from now on."""
+    """Crash the node after `number` more disk writes, just before the next one."""
     left = [number]
 
     def trap(effect: Effect) -> bool:
@@ -82,7 +82,7 @@ def equal(group: SimGroup) -> bool:
 
 
 def test_who_was_away_has_everything_within_seconds(new_scenario):
-    """The promise: 50 messages, 200 events and a renamed service, within 5 s of return, in order, once."""
+    """It gets 50 messages, 200 events and a renamed service within 5 s, in order and exactly once."""
     scenario = new_scenario(6, replicas=2)
     group = scenario.group
     away, authors = group[5], group.computers[:4]
@@ -157,7 +157,10 @@ def test_both_sides_of_a_partition_hear_of_each_other(new_scenario):
 
 
 def test_an_old_disk_comes_back_and_no_event_is_lost_or_told_twice(new_scenario):
-    """The author's log is forked: what it said on either branch is heard once, by those who knew one of them too."""
+    """The author's log forks.
+
+    Every node gets each event of both forks once, even if it already knew one fork.
+    """
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
     author, others = group[1], [group[0], group[2], group[3]]
@@ -173,7 +176,7 @@ def test_an_old_disk_comes_back_and_no_event_is_lost_or_told_twice(new_scenario)
     group.run(3.0)
     cut = group.partition([author, group[3]], others[:2])
     author.restore_disk(backup, objects)
-    # One who knows the first branch is out of reach, one who knows it too comes later: at first it writes alone.
+    # All nodes that know the first fork are unreachable or down, so the author first writes alone.
     group.crash(group[3])
     author.start()
     group.run(8.0)
@@ -199,7 +202,7 @@ def test_an_old_disk_comes_back_and_no_event_is_lost_or_told_twice(new_scenario)
 
 
 class Program:
-    """Works through events page by page; only a page whose taking was not confirmed may come a second time."""
+    """Processes events page by page. Only a page that was not acknowledged may be delivered again."""
 
     def __init__(self) -> None:
         self.taken: list[int] = []
@@ -217,7 +220,9 @@ class Program:
 
 
 def test_a_subscriber_takes_each_event_once_whenever_its_computer_dies(new_scenario):
-    """The computer dies before its n-th write; the program goes on with what was not confirmed to it."""
+    """The node crashes before its n-th write, and the subscriber resumes at the first unacknowledged
+    event.
+    """
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
     reader, program, published = group[2], Program(), 0
@@ -332,7 +337,10 @@ def test_the_group_tells_each_event_once(new_scenario):
 
 
 def test_what_a_removed_member_wrote_after_the_removal_vanishes(new_scenario):
-    """Its side of a partition hears it; when all meet again, only what it wrote before counts, everywhere."""
+    """Its side of the partition sees them at first.
+
+    After healing, only its earlier writes remain anywhere.
+    """
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
     removed = group[4]

@@ -1,4 +1,6 @@
-"""Copies of named objects: made before a put is acknowledged, kept while computers die, remade in time, never collected."""
+"""Object copies are made before a put is acknowledged, re-created after failures, and kept while
+referenced.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from colla.sim.group import SimGroup
 FILM = ObjectId(digest(b"a film"))
 FILM_BYTES = 20_000_000
 SOON = CopiesConfig(check_interval_s=5.0, remake_after_s=60.0, unreferenced_kept_s=60.0, surplus_kept_s=60.0)
-"""An hour is a minute here, so that scenarios need not run for hours of virtual time."""
+"""Timeouts of a minute instead of an hour, so that scenarios need less virtual time."""
 
 
 def named(path: str, object_id: ObjectId = FILM, size_bytes: int = FILM_BYTES) -> Named:
@@ -27,7 +29,7 @@ def named(path: str, object_id: ObjectId = FILM, size_bytes: int = FILM_BYTES) -
 
 
 def put(group: SimGroup, at: Computer, path: str, object_id: ObjectId = FILM) -> ObjectPlaced:
-    """Put as the node's shell does: store here, let copies be made, name it."""
+    """Store an object, wait for its copies, and name it, as a real node does."""
     at.put_object(object_id, FILM_BYTES)
     placed = group.answer(at, PlaceObject(object_id, FILM_BYTES))
     assert isinstance(placed, ObjectPlaced)
@@ -37,7 +39,7 @@ def put(group: SimGroup, at: Computer, path: str, object_id: ObjectId = FILM) ->
 
 
 def holders(group: SimGroup, object_id: ObjectId = FILM) -> list[Computer]:
-    """Running computers that have the whole object on their disks."""
+    """Return the running nodes that store the complete object."""
     return [one for one in group.computers if one.up and object_id in one.objects.sizes]
 
 
@@ -52,7 +54,7 @@ def test_what_was_acknowledged_survives_any_two_of_its_holders(new_scenario):
     assert placed.copies == placed.wanted == len(of_nodes(group, placed.holders)) == 3
     dying = of_nodes(group, placed.holders)[:2]
     group.crash(*dying)
-    # Nobody waits for an hour: there are fewer than two.
+    # With fewer than two copies left, repair starts without the usual delay.
     keepers = [one for one in holders(group) if one.node in placed.holders]
     assert len(keepers) == 1
     group.until(lambda: len(holders(group)) >= 3, 60.0, "three copies again")
@@ -74,7 +76,7 @@ def test_those_who_are_asked_and_die_in_the_middle_are_replaced(new_scenario):
 
 
 def test_a_holder_that_restarts_in_the_middle_is_asked_again(new_scenario):
-    """Nobody was gone for long enough to be missed, and there is nobody else: all three must hold it in the end."""
+    """The restart is too short to be detected and there is no other node, so all three must get a copy."""
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
     group[0].put_object(FILM, FILM_BYTES)
@@ -176,7 +178,7 @@ def test_the_files_of_the_version_before_stay_for_a_rollback(new_scenario):
 
 
 def test_a_slow_put_is_not_collected_by_those_who_are_done(new_scenario):
-    """The last copy takes longer than unreferenced objects are kept: the first ones wait for it."""
+    """The last copy takes longer than unreferenced objects are retained, but the first copies must stay."""
     scenario = new_scenario(5, replicas=0, config=Config(copies=SOON))
     group = scenario.group
     at = group[0]

@@ -1,4 +1,4 @@
-"""What people are told of clocks, keys and lost objects, and that they are not told so without reason."""
+"""Clock skew, duplicate keys and lost objects are reported, without false positives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people see of a service that keeps data when things fail. The checkers of `sim/notes.py` judge every answer."""
+"""How a stateful service behaves under simulated faults. The simulator's clients check every response."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ def test_one_seat_that_does_not_hear_the_writer_disturbs_nobody(writes: Writes) 
     wiki.ends_whole()
 
 
-# -- two computers --------------------------------------------------------------------------------------------
+# -- two nodes
 
 
 @mostly
@@ -295,7 +295,7 @@ def test_a_person_takes_over_and_what_the_old_side_confirmed_becomes_a_branch() 
     assert wiki.lasting_branches()
 
 
-# -- one fault in the midst of another ------------------------------------------------------------------------
+# -- overlapping faults
 
 
 PLANNED_MOVES: dict[str, acts.Act] = {

@@ -1,4 +1,4 @@
-"""Crashes between any two effects, disks that are full, slow or wiped: nothing acknowledged is lost."""
+"""No acknowledged write is lost after a crash between any two effects, or with full, slow or wiped disks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from colla.sim.computer import Observer
 from colla.sim.disk import DiskSpeed
 
 ONE_SEED = pytest.mark.parametrize("seed", [0])
-"""A sweep over places to crash at needs no further seeds."""
+"""A sweep over crash points needs only one seed."""
 
 
 def is_offer(event):
@@ -29,7 +29,7 @@ def claims(effect):
 
 
 def without(computer, agent):
-    """The computer of the author must not be the one that crashes: it carries this agent no more."""
+    """Remove an agent from a node's contribution, so that the crash hits a different node."""
     gives = computer.settings.contribution
     agents = tuple(kind for kind in gives.agents if kind is not agent)
     computer.contribute(msgspec.structs.replace(gives, agents=agents))
@@ -38,7 +38,7 @@ def without(computer, agent):
 @ONE_SEED
 @pytest.mark.parametrize("number", range(14))
 def test_a_crash_between_any_two_effects_of_a_launch(new_scenario, number):
-    """An executor dies at its n-th effect after it was offered a replica, and comes back."""
+    """An executor crashes at its n-th effect after an offer, and restarts."""
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
     without(group[0], AgentKind.EXECUTOR)
@@ -55,7 +55,7 @@ def test_a_crash_between_any_two_effects_of_a_launch(new_scenario, number):
 @ONE_SEED
 @pytest.mark.parametrize("number", range(0, 18, 2))
 def test_a_crash_between_any_two_effects_of_a_claim(new_scenario, number):
-    """A dispatcher dies at its n-th effect from where it makes its ballot durable."""
+    """A dispatcher crashes at its n-th effect after it starts to persist its ballot."""
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
     without(group[0], AgentKind.DISPATCHER)
@@ -88,7 +88,7 @@ def test_a_crash_while_stopping(new_scenario, number):
 
 
 class CrashAfterLaunch(Observer):
-    """The first node that launches a replica dies before it carries out anything more."""
+    """Kills the first node that launches a replica, before its next effect."""
 
     def __init__(self):
         self.computer = None
@@ -100,7 +100,7 @@ class CrashAfterLaunch(Observer):
 
 
 def test_a_crash_in_the_launch_itself_leaves_no_stray(new_scenario):
-    """The replica runs, but whoever launched it died before it knew: it is recovered or stopped, never doubled."""
+    """The replica runs but its node never learned that. It must be adopted or stopped, never duplicated."""
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
     without(group[0], AgentKind.EXECUTOR)
@@ -167,7 +167,7 @@ def test_writes_wait_for_a_slow_disk_for_a_while_and_look_ups_do_not(new_scenari
 
 
 def test_a_full_disk_on_one_node(new_scenario):
-    """It only reads until there is room; the others do not suffer, and nothing is lost."""
+    """The node is read-only until space is freed. Other nodes are unaffected, and nothing is lost."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     full = group.running_on(web)[0]
@@ -209,7 +209,7 @@ def test_a_slow_disk_causes_no_false_death(new_scenario):
 
 
 def test_a_wiped_disk_comes_back_empty(new_scenario):
-    """A computer whose disk was replaced joins the others again by its key, and gets everything."""
+    """A node with a new disk rejoins using its key and receives all records."""
     scenario = new_scenario(4)
     group = scenario.group
     wiped = group[2]

@@ -1,15 +1,15 @@
-"""Environments start slowly, fail, crash, hang, flap or go away: the service goes on elsewhere, and ends up right."""
+"""Services converge when environments start slowly, fail, crash, hang, flap or disconnect."""
 
 from __future__ import annotations
 
 from colla.sim.environment import CRASHES, FLAPS, HANGS, SLOW_TO_START, STUBBORN, WELL_BEHAVED, Behaviour
 
 SURVEYED_S = 75.0
-"""A survey, a stop that is tried again, and a surplus that is trimmed."""
+"""Enough time for an inventory, a retried stop, and trimming the surplus."""
 
 
 def bad_on_one(scenario, behaviour):
-    """Of the computers that run `web`, one whose replicas behave so from now on, also those started anew."""
+    """Make all future replicas on one node of `web` misbehave, crash the current one, and return the node."""
     one = scenario.group.running_on(scenario.services["web"])[0]
     one.environment.behaviour = behaviour
     one.environment.crash(scenario.services["web"])
@@ -58,7 +58,7 @@ def test_hanging_and_flapping_replicas_are_replaced(new_scenario):
 
 
 def test_an_environment_goes_away_while_its_replicas_must_stop(new_scenario):
-    """Nothing may be called stopped that runs on, and nothing be started beside it when the environment is back."""
+    """A running replica must not count as stopped, nor be duplicated when the environment reconnects."""
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
     away = group.running_on(web)[0]

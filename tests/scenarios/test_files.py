@@ -1,4 +1,4 @@
-"""The kept scenario files, each with both elections: safe all the time, consistent when the faults are over."""
+"""Runs the saved scenario files with both election methods, checking safety and eventual consistency."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEEDS = {
     "promised-and-not-written-down-yet": 38188,
     "counting-again-after-a-lost-disk": 35917,
 }
-"""With which the fault showed, where it needs chance."""
+"""The seeds that exposed the original bugs, for scenarios that depend on randomness."""
 
 
 @pytest.mark.parametrize(

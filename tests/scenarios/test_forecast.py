@@ -1,4 +1,4 @@
-"""What if it died now? A master is asked, then the computer dies, and what happens is what was said."""
+"""A master's forecast for the failure of a node matches what happens when that node fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups whose mechanisms run once per iteration, without heartbeats: what the validation of the paper found."""
+"""Regression tests from validating the paper, whose mechanisms run once per iteration without heartbeats."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BOTH = pytest.mark.parametrize("election", list(Election))
 
 
 class FirstHandLost(Rule):
-    """What masters say of themselves unasked does not reach this computer."""
+    """Drops the claims and announcements that masters send about themselves to one node."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -37,14 +37,14 @@ class FirstHandLost(Rule):
 
 
 class QuestionsLost(Rule):
-    """No master hears from the loser what that had started, nor learns it by asking."""
+    """Drops handoff hints and inventory queries, so that a master cannot learn what its rival started."""
 
     def judge(self, parcel: Parcel) -> Verdict:
         return DROP if isinstance(parcel.message, Bequest | InventoryQuery) else PASS
 
 
 def begin(count: int, election: Election = Election.HASHING, seed: int = 3) -> SimGroup:
-    """A group at the beginning of an iteration, everybody known to everybody."""
+    """Return a group at the start of an iteration, in which all nodes know each other."""
     group = SimGroup(seed, election, configuration(Profile.PAPER, ITERATION_S))
     gather(group, count)
     for computer in group.computers:
@@ -54,13 +54,15 @@ def begin(count: int, election: Election = Election.HASHING, seed: int = 3) -> S
 
 
 def next_iteration(group: SimGroup, count: int = 1) -> None:
-    """Let time pass until `count` iterations have ended."""
+    """Advance time until `count` iterations have ended."""
     for _ in range(count):
         group.run(ITERATION_S - group.world.now_s % ITERATION_S)
 
 
 def test_a_question_without_answer_is_judged_in_its_round() -> None:
-    """The alarm that judges it was not set when the question was asked: a crash was found one iteration later."""
+    """Regression: the timeout was not set when the probe was sent, so a crash was detected an
+    iteration late.
+    """
     group = begin(8)
     group.run(ITERATION_S - 1.0)
     group.crash(group[5])
@@ -80,7 +82,7 @@ def test_the_living_are_not_suspected() -> None:
 
 @BOTH
 def test_a_master_of_whom_nothing_is_new_is_not_silent(election: Election) -> None:
-    """Only heartbeats had proved to a secondary that its master hears it: without them it asked for the master in vain."""
+    """Regression: only heartbeats proved a master's liveness, so secondaries kept querying for the master."""
     group = begin(14, election)
     for number in range(3):
         group.deploy(f"s{number}", replicas=1)
@@ -92,7 +94,9 @@ def test_a_master_of_whom_nothing_is_new_is_not_silent(election: Election) -> No
 
 @BOTH
 def test_who_hears_late_of_an_active_service_does_not_claim_it(election: Election) -> None:
-    """What a session told was taken for an activation just now: who came back claimed at once what others mastered."""
+    """Regression: a returning node took old records for new activations, and claimed services with
+    masters.
+    """
     group = begin(5, election)
     late = group[4]
     group.crash(late)
@@ -110,7 +114,7 @@ def test_who_hears_late_of_an_active_service_does_not_claim_it(election: Electio
 
 @BOTH
 def test_what_the_loser_started_the_winner_adopts(election: Election) -> None:
-    """Replicas that a master had started before it met a stronger one were found only when nobody had claimed them for long."""
+    """Regression: the losing master's replicas were only found after a long time without supervision."""
     group = begin(8, election)
     services = [group.deploy(f"s{number}", replicas=3) for number in range(8)]
     next_iteration(group)
@@ -126,7 +130,9 @@ def test_what_the_loser_started_the_winner_adopts(election: Election) -> None:
 
 @BOTH
 def test_a_replica_that_no_master_named_in_an_iteration_is_told_in_it(election: Election) -> None:
-    """Executors looked for such replicas before masters spoke, and told of them an iteration later."""
+    """Regression: executors checked before masters had sent supervision, and so reported an iteration
+    late.
+    """
     group = begin(8, election)
     services = [group.deploy(f"s{number}", replicas=3) for number in range(8)]
     next_iteration(group)
@@ -141,7 +147,7 @@ def test_a_replica_that_no_master_named_in_an_iteration_is_told_in_it(election: 
 
 
 def test_what_one_of_a_side_learns_its_side_learns() -> None:
-    """Each node holds one session per iteration: without passing on, two sides needed several to know the same."""
+    """Regression: with one session per iteration and no forwarding, two sides converged too slowly."""
     group = begin(24)
     sides = [group.computers[number::8] for number in range(8)]
     group.partition(*sides)
@@ -156,7 +162,7 @@ def test_what_one_of_a_side_learns_its_side_learns() -> None:
 
 
 def test_of_several_that_come_back_at_once_each_is_met() -> None:
-    """Everybody met the one that was seen first, and what the others knew or lacked waited for an iteration more."""
+    """Regression: all nodes chose the first returning node, so the others waited an extra iteration."""
     group = begin(12)
     meetings = group[0].core.meetings
     came = [group[number].node for number in (3, 6, 9)]
@@ -171,7 +177,7 @@ def test_of_several_that_come_back_at_once_each_is_met() -> None:
 
 @BOTH
 def test_a_master_known_by_hearsay_is_asked_before_it_is_doubted(election: Election) -> None:
-    """Whoever had heard of a master from others only forgot it after a while, until the answers to a survey came."""
+    """Regression: a master known only through other nodes was forgotten until a survey completed."""
     group = begin(16, election)
     deaf = group[5]
     group.network.add(FirstHandLost(deaf.name))
@@ -191,7 +197,9 @@ def test_a_master_known_by_hearsay_is_asked_before_it_is_doubted(election: Elect
 
 @BOTH
 def test_a_service_activated_again_is_not_mastered_by_a_ghost(election: Election) -> None:
-    """Executors obeyed the higher ballots of an earlier activation: its new master stepped down for one that was none."""
+    """Regression: executors kept the higher ballots of an earlier activation, so the new master
+    stepped down.
+    """
     group = begin(8, election, seed=5)
     services = [group.deploy(f"s{number}", replicas=2) for number in range(6)]
     for _ in range(2):

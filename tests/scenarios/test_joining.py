@@ -1,4 +1,4 @@
-"""People come: with tickets that were raced, through others than who invited them, while others are away."""
+"""Joining a group with contested join tokens, through other members, and while nodes are offline."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_joining_through_another_while_the_inviter_is_away(new_scenario):
 
 
 def test_a_ticket_raced_on_two_sides(new_scenario):
-    """Two people use one ticket on two sides of a partition: after healing one of them belongs, everywhere."""
+    """After the partition heals, all nodes agree on which of the two is a member."""
     scenario = new_scenario(5, replicas=2)
     group = scenario.group
     inviter = group[0]
@@ -93,7 +93,7 @@ def test_many_join_at_once(new_scenario):
 
 
 def put(group: SimGroup, computer: Computer, creation: CreateService) -> Asked:
-    """Put the files of a service, as `colla deploy` does before it creates it."""
+    """Upload a service's files, as `colla deploy` does before it creates the service."""
     computer.put_object(creation.specification.object, creation.specification.object_bytes)
     return computer.ask(PlaceObject(creation.specification.object, creation.specification.object_bytes))
 
@@ -101,7 +101,10 @@ def put(group: SimGroup, computer: Computer, creation: CreateService) -> Asked:
 @pytest.mark.parametrize("election", list(Election))
 @pytest.mark.parametrize("seed", range(6))
 def test_who_joined_deploys_at_once(seed: int, election: Election) -> None:
-    """A laptop that gives nothing joins and puts before it heard who is here: its files must reach a disk all the same."""
+    """A laptop that contributes nothing uploads before it knows who is online.
+
+    The files must still be stored.
+    """
     group = SimGroup(seed, election)
     group.grow(1)
     group.run(2.0)
@@ -118,7 +121,7 @@ def test_who_joined_deploys_at_once(seed: int, election: Election) -> None:
 
 
 def test_files_that_no_repository_holds_are_offered_by_who_has_them() -> None:
-    """They were put while nobody gave any disk; then somebody does."""
+    """The files are uploaded while no node contributes disk space, and one does later."""
     agents = tuple(kind for kind in GIVES.agents if kind is not AgentKind.REPOSITORY)
     no_disk = msgspec.structs.replace(GIVES, agents=agents)
     group = SimGroup(3, contribution=no_disk)

@@ -1,4 +1,4 @@
-"""What the group knows spreads, is repaired, and is never lost: records, catalogues, old disks, forked logs."""
+"""Records spread, are repaired by anti-entropy, and survive restored disks and forked logs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from colla.sim.network import Losing
 
 MEETING_S = 5.0
 SPREAD_S = 30.0
-"""Anti-entropy repairs within three of its intervals."""
+"""Anti-entropy repairs a gap within three of its intervals."""
 
 
 def eliminated_everywhere(group, service):
@@ -31,7 +31,7 @@ def test_a_multicast_is_lost_then_repaired(new_scenario):
 
 
 def test_a_gap_in_a_log(new_scenario):
-    """The second of three changes is lost for one node: it uses the third at once, and gets the second later."""
+    """One node misses the second of three changes. It applies the third at once and gets the second later."""
     scenario = new_scenario(4, replicas=1)
     group = scenario.group
     no_sessions = group.network.add(Losing(Sessions.MESSAGES, targets=["n3"]))
@@ -50,7 +50,7 @@ def test_a_gap_in_a_log(new_scenario):
 
 
 def test_elimination_beats_concurrent_change(new_scenario):
-    """A member's one computer eliminates what the other modifies and scales, on two sides."""
+    """Across a partition, one of a member's nodes removes a service that the other modifies and scales."""
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
     owner, second = group[0], group.join_own(group[0])
@@ -71,7 +71,7 @@ def test_elimination_beats_concurrent_change(new_scenario):
 
 
 def test_both_sides_change_and_one_wins_everywhere(new_scenario):
-    """Two computers of one member scale the same service on two sides: the later stamp wins, the conflict is shown."""
+    """Two nodes scale one service across a partition. The later stamp wins, and the conflict is reported."""
     scenario = new_scenario(4, replicas=2)
     group, web = scenario.group, scenario.services["web"]
     second = group.join_own(group[0])
@@ -109,7 +109,7 @@ def test_return_after_a_long_absence(new_scenario):
 
 
 def test_an_old_disk_comes_back(new_scenario):
-    """Its log was forked: both branches are kept, and nothing that was acknowledged is lost."""
+    """Both forks of the log are kept, and no acknowledged write is lost."""
     scenario = new_scenario(4, replicas=1)
     group = scenario.group
     author = group[1]
@@ -120,7 +120,7 @@ def test_an_old_disk_comes_back(new_scenario):
     group.run(5.0)
     author.power_off()
     group.run(3.0)
-    # Alone with its old disk, it goes on with numbers that it had given out already.
+    # Isolated with its old disk, the node reuses record numbers.
     cut = group.partition([author], [one for one in group.computers if one is not author])
     author.restore_disk(backup, objects)
     author.start()

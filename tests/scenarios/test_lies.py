@@ -1,10 +1,10 @@
-"""A running group is told nonsense: no exception escapes a node, and when the nonsense ends the group recovers.
+"""Malformed and forged messages raise no exception in a node, and the group recovers when they stop.
 
-Real messages of a simulated group are bent (numbers to their extremes, bytes to other lengths, lists emptied, doubled
-and mixed up), and messages of every type are made up. Each goes through the codec as on the wire, then to a node as if
-a member or a stranger had sent it.
+The first tests mutate real messages (extreme numbers, other lengths, emptied, repeated or reordered lists)
+and fabricate messages of every type. Each passes through the codec and is delivered as if a member or a
+non-member had sent it.
 
-Then the soft lies, each well-formed and aimed: of ballots, of who is here, of who may run what.
+The remaining tests send well-formed, targeted forgeries about ballots, presence and placement restrictions.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ FRAMES_PER_TURN = 20
 TURN_S = 0.25
 RECOVERED_S = 90.0
 CAPACITY = Capacity(4.0, 0.0, 8 << 30, 0, 10 << 30, 1, 64)
-# A member may claim any term up to TERM_MAX, which has a test of its own. All that is beyond is no message.
+# A member may claim any term up to TERM_MAX, which has its own test. Larger terms do not decode.
 EXTREMES: tuple[Any, ...] = (
     0, 1, -1, 2**31, TERM_MAX + 1, 2**63 - 1, -(2**63), 2**64 - 1, 0.0, -1.0, 1e308, -1e308, float("inf"), float("-inf"),
     float("nan"), "", "x", "\x00\x1b[31m\u202e", "é" * 300, b"", b"\x00", b"\xff" * 16, b"\x80" * 32, b"z" * 33,
@@ -74,7 +74,7 @@ EXTREMES: tuple[Any, ...] = (
 
 
 class Overheard(Observer):
-    """Keeps samples of what is really said, by kind."""
+    """Keeps a random sample of the messages that nodes send, by type."""
 
     KEPT = 40
 
@@ -94,7 +94,7 @@ class Overheard(Observer):
 
 
 class Liar:
-    """Makes frames that are wrong somewhere."""
+    """Generates frames with mutated or fabricated content."""
 
     def __init__(self, rng: Random, overheard: Overheard, codec: Codec) -> None:
         self._rng = rng
@@ -126,7 +126,7 @@ class Liar:
         return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
     def _bend(self, plain: Any) -> None:
-        """Change one place, of any depth, of the same type where there is one."""
+        """Replace one value at any depth, usually with a value of the same type."""
         places: list[tuple[Any, Any]] = []
         self._walk(plain, places)
         places = places[1:]
@@ -155,7 +155,7 @@ class Liar:
             self._walk(inner, places)
 
     def _sample(self, kind: type) -> list[Any]:
-        """A message of this kind with something of the right type in each field."""
+        """Return a message of this type with a value of the right type in each field."""
         info = msgspec.inspect.type_info(kind)
         return [kind.__struct_config__.tag, *(self._value(field.type) for field in info.fields)]
 
@@ -197,7 +197,7 @@ class Liar:
 def tell_lies(
     group: SimGroup, rng: Random, victims: list[Computer], senders: list[NodeId], frames: int
 ) -> int:
-    """Tell the victims so many lies; how many of them were messages at all."""
+    """Send `frames` fuzzed frames to the victims, and return how many of them decoded."""
     overheard = Overheard(rng)
     group.observers.append(overheard)
     group.run(8.0)
@@ -247,7 +247,9 @@ def test_one_lying_member_harms_the_others_for_a_while_at_most(election: Electio
 
 
 def anybodys_web(election: Election) -> tuple[SimGroup, ServiceId, list[Computer], Computer]:
-    """A service of the first computer's member, the honest computers, and a liar's, which neither masters nor runs it."""
+    """Return the group, a service of the first member, the honest nodes, and an attacker with no role
+    in it.
+    """
     group = SimGroup(3, election)
     group.grow(3)
     web = group.deploy("web", replicas=2)
@@ -269,7 +271,7 @@ def supervising(service: ServiceId, ballot: Ballot) -> Supervision:
 
 
 def is_looked_after(group: SimGroup, web: ServiceId, honest: list[Computer]) -> None:
-    """Only a master that executors obey can do this."""
+    """Scale the service up, which only succeeds if executors accept its master's orders."""
     group.answer(honest[0], SetReplicas(web, 3))
     group.until(lambda: group.running_on(web) == honest, RECOVERED_S, "one replica more")
 
@@ -350,7 +352,7 @@ def test_nobody_says_goodbye_for_another_or_beats_for_the_dead() -> None:
 
 
 class Brazen(Own):
-    """What a changed node gives: all that its owner wants, whatever its member's role is."""
+    """A node state that ignores the member's role, and so announces its full contribution."""
 
     role = property(lambda own: None, lambda own, role: None)  # type: ignore[assignment]
 
@@ -366,7 +368,7 @@ def test_a_guests_computer_carries_nothing_whatever_it_announces(election: Elect
     services = [group.deploy(f"web{number}", replicas=4) for number in range(6)]
     for computer in honest:
         for service in services:
-            # It claims what it was never asked to master, and says that it serves it.
+            # The guest claims mastership of the service and advertises a replica of it.
             ballot = Ballot(1, 9, 2**64 - 1, guest.node)
             computer.core.user.watch(service, computer.clock.now())
             for lie in (
@@ -383,13 +385,13 @@ def test_a_guests_computer_carries_nothing_whatever_it_announces(election: Elect
     for service in services:
         assert group.running_on(service) == honest
         assert len([one for one in honest if service in one.core.dispatcher.masters()]) == 1
-    # Its word is what its role lets it say, as soon as that changes.
+    # Its announcements count again as soon as its role allows it.
     assert isinstance(group.answer(honest[0], GiveRole(member, Role.MEMBER)), GroupChanged)
     group.until(lambda: group.running(services[0]) == 4, RECOVERED_S, "it may carry replicas again")
 
 
 def entrusted_shop(group: SimGroup, *named: Computer) -> ServiceId:
-    """A service of the first computer's member with a secret, which only the named members' computers may run beside his own."""
+    """Deploy a service with a secret that only the first member's nodes and those of `named` may run."""
     owner = group[0]
     creation = group.creation("shop", owner, replicas=2)
     runs_on = RunsOn(members=tuple(group.owner(one).id.hex() for one in named))
@@ -405,7 +407,7 @@ def entrusted_shop(group: SimGroup, *named: Computer) -> ServiceId:
 
 
 def grabs(computer: Computer, service: ServiceId, term: int) -> list[Any]:
-    """All by which a node could try to get a service: as its master, with a replica of it, and for its keys."""
+    """Return every message with which a node could try to get a service's mastership, replicas or keys."""
     me = computer.node
     known = computer.core.catalogue.service(service)
     assert known is not None
@@ -450,7 +452,7 @@ def test_a_members_changed_node_gets_nothing_of_a_service_that_is_entrusted_to_o
             assert found == {owner.node, friend.node}, (turn, computer.name)
             assert computer.core.user.master_of(shop) in (owner.node, friend.node)
         assert len([one for one in (owner, friend) if shop in one.core.dispatcher.masters()]) == 1
-    # Nobody was talked into stopping or replacing anything.
+    # No replica was stopped or replaced.
     assert {one.core.executor.replicas()[0].id for one in (owner, friend)} == replicas
 
 
@@ -465,7 +467,7 @@ def test_who_may_run_a_service_is_changed_by_its_owner_and_holds_at_once(electio
     assert isinstance(group.answer(owner, EntrustService(shop, only)), Written)
     group.until(lambda: group.running_on(shop) == [owner, others[0]], 30.0, "it moved")
     assert len([one for one in (owner, others[0]) if shop in one.core.dispatcher.masters()]) == 1
-    # Its owner's computers are away: who else may master it does.
+    # While the owner's nodes are offline, another allowed node becomes master.
     group.crash(owner)
     group.until(lambda: group.masters(shop) == [others[0]], 30.0, "who may masters it")
     group.run(10.0)

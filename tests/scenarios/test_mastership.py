@@ -1,4 +1,4 @@
-"""Masters die, hang, flap and meet: one remains, and the service goes on."""
+"""When masters crash, hang, flap or conflict, exactly one remains and the service keeps running."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from colla.sim.network import Losing
 TAKEN_OVER_S = 10.0
 ONE_SEED = pytest.mark.parametrize("seed", [0])
 TRIMMED_S = 75.0
-"""Healing, merging and 30 s of stable surplus."""
+"""Enough time for healing, merging, and 30 s of stable surplus."""
 
 
 @pytest.fixture(params=[election.value for election in Election])
@@ -58,13 +58,14 @@ def test_master_and_secondaries_die(new_scenario):
 
 
 def test_a_higher_ballot_that_one_computer_knows_outlives_its_master(new_scenario):
-    """That one could neither follow the living master nor succeed it, until gossip brought the two together (the
-    paper's validation, run 149 with contention: after nine iterations).
+    """Regression: such a node could neither accept nor replace the live master until gossip connected them.
+
+    Found in run 149 of the paper's validation with contention, where recovery took nine iterations.
     """
     scenario = new_scenario(4, replicas=2)
     group, web = scenario.group, scenario.services["web"]
     master, many = group.master_of(web), list(group.computers)
-    # They run nothing, or their executors would tell the master whom else they obey.
+    # They have no executors, which would report the rival's ballot to the master.
     gives = msgspec.structs.replace(master.gives, agents=(AgentKind.GROUP, AgentKind.DISPATCHER))
     few = [group.join(gives), group.join(gives)]
     scenario.settle(20.0)
@@ -120,7 +121,8 @@ def test_a_hanging_nearest_dispatcher_blocks_nobody(new_scenario, election):
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
     author = group[0]
-    # Nobody can know the id of the next service: let all but two hang in turn, so that the nearest is among them.
+    # The next service's id is unpredictable, so stall all but two nodes to make it likely that the nearest
+    # hangs.
     for computer in group.computers[1:4]:
         computer.stall(30.0)
     web = group.deploy("web", replicas=2, at=author)
@@ -173,7 +175,7 @@ def test_a_bridge_partition(new_scenario):
 
 @pytest.mark.parametrize("deaf", [False, True], ids=["mute", "deaf"])
 def test_a_one_way_partition(new_scenario, deaf):
-    """The master hears nobody but can send, or hears everybody but cannot send."""
+    """The master can only send, or can only receive."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     master = group.master_of(web)
@@ -211,7 +213,7 @@ def test_a_flapping_dispatcher(new_scenario):
 
 @ONE_SEED
 def test_the_nearest_is_handed_the_service_once_it_knows_as_much(new_scenario, election):
-    """By hashing; whoever won a contention keeps what it masters."""
+    """This applies to hashing only. With contention, the current master keeps the service."""
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
     nearest_one = group.master_of(web)
@@ -231,7 +233,7 @@ def test_the_nearest_is_handed_the_service_once_it_knows_as_much(new_scenario, e
 
 @ONE_SEED
 def test_who_stood_still_asks_before_it_rules_again(new_scenario):
-    """For less than an absence, but longer than others wait."""
+    """The stall is too short for the node to be marked offline, but longer than secondaries wait."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     master = group.master_of(web)
@@ -242,7 +244,7 @@ def test_who_stood_still_asks_before_it_rules_again(new_scenario):
 
 
 def test_a_dispatcher_is_no_dispatcher_any_more(new_scenario):
-    """Another one takes over; when there is none, what runs goes on, also on a computer that hears nobody."""
+    """Another dispatcher takes over. With none left, replicas keep running, even on an isolated node."""
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]
     master = group.master_of(web)

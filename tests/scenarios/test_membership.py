@@ -1,4 +1,4 @@
-"""Who belongs changes while everything runs: removal at once, across a partition, and of who was away."""
+"""Membership changes in a running group: removal while online, across a partition, and while offline."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The checkers catch mechanisms that were broken on purpose, and pass the same scenes when nothing is broken.
+"""The simulator's checkers catch deliberate bugs, and pass the same scenarios without them.
 
-A mutation that nobody notices would mean that a real fault of its kind could go unnoticed in thousands of runs.
+An undetected mutation would mean that a real bug of that kind could survive thousands of runs.
 """
 
 from __future__ import annotations

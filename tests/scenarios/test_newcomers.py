@@ -1,4 +1,4 @@
-"""One member's share of a computer, and who counts to whom."""
+"""Each member's share of a node's resources, and how new members are charged to their inviters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ MB = 1_000_000
 
 
 def trio() -> tuple[SimGroup, Computer, Computer, Computer]:
-    """Anna gives each one replica and 10 MB; she invited Otto, and he his twin."""
+    """Return a group in which Anna grants one replica and 10 MB per share.
+
+    She invited Otto, who invited Twin.
+    """
     group = SimGroup(0, config=SHORT)
     group.answer(
         group[0], Contribute(replace(GIVES, memory_bytes=1280 << 20, disk_bytes=100 * MB, share_percent=10))
@@ -33,7 +36,7 @@ def trio() -> tuple[SimGroup, Computer, Computer, Computer]:
 def put(
     group: SimGroup, at: Computer, name: str, size: int, told: int = 0, service: ServiceId | None = None
 ) -> bool:
-    """Whether Anna keeps it."""
+    """Upload an object, and return whether Anna's node stores it."""
     wanted = ObjectId(digest(name.encode()))
     at.put_object(wanted, size)
     placed = group.answer(at, PlaceObject(wanted, told or size, service), 60.0)

@@ -1,4 +1,4 @@
-"""The owner has the last word, at once, with or without the others."""
+"""A node enforces its owner's contribution at once, even when it cannot reach other nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def change(computer, **changes):
 
 
 def test_owners_refuse(new_scenario):
-    """Of six, one is paused, one gives no environment, one runs only its own, one gives nothing."""
+    """Of six nodes, one is paused, one has no environment, one runs only own services, and one runs
+    nothing.
+    """
     scenario = new_scenario(6, replicas=0)
     group = scenario.group
     change(group[1], paused=True)
@@ -67,14 +69,16 @@ def test_a_paused_computer_stops_without_anybody(new_scenario):
 
 @ONE_SEED
 def test_what_an_owner_stops_leaves_its_start_slot_to_nothing_else_that_is_refused(new_scenario):
-    """Chaos, seed 2265: two fetch their files, and a third, which has them, was launched when the first was stopped."""
+    """Regression (chaos seed 2265): stopping a fetching replica freed a start slot, and a queued one
+    launched.
+    """
     group = new_scenario(5, replicas=0).group
     for computer in group.computers:
         change(computer, environments=())
     change(group[1], agents=(AgentKind.USER, AgentKind.EXECUTOR), environments=GIVES.environments)
     group[1].objects.fetch = lambda effect, done: None  # Its transfers never end.
     group.run(2.0)
-    # One master asks for no more than two at a time: some of these have another.
+    # A master requests at most two starts at a time, so use enough services to have several masters.
     for number in range(6):
         group.deploy(f"s{number}", replicas=1, at=group[0 if number < 2 else 1])
         group.run(2.0)
@@ -116,7 +120,7 @@ def test_draining_with_nowhere_to_go_stays(new_scenario):
 @ONE_SEED
 @pytest.mark.parametrize("less", [{"cpus": 0.0}, {"replicas_max": 0}, {"strangers": "nothing-executed"}])
 def test_what_the_owner_gives_no_more_stops_at_once(new_scenario, less):
-    """Every reason to refuse a service has its own test; here is one of each kind."""
+    """Each reason for refusal has its own unit test. This covers one reason of each kind."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     unwilling = next(one for one in group.running_on(web) if one is not group[0])
@@ -132,7 +136,7 @@ def test_an_owner_refuses_although_others_still_think_that_it_gives(new_scenario
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
     unwilling = group[1]
-    # As the master it would know better.
+    # If it were the master, it would know its own current contribution.
     change(unwilling, agents=(AgentKind.USER, AgentKind.EXECUTOR))
     group.until(
         lambda: all(unwilling.node not in one.core.setting.dispatchers() for one in group.computers),
@@ -157,7 +161,7 @@ def test_processors_are_shared_and_keep_nobody_out(new_scenario):
 
 @ONE_SEED
 def test_limits_are_reserved(new_scenario):
-    """Two computers, and three services that may each take over half the memory of one."""
+    """There are two nodes and three services that each need more than half of a node's memory."""
     scenario = new_scenario(2, replicas=0, contribution=msgspec.structs.replace(GIVES, memory_bytes=3 << 19))
     group = scenario.group
     services = []
@@ -171,7 +175,7 @@ def test_limits_are_reserved(new_scenario):
     group.run(15.0)
     assert [len(one.environment.replicas) for one in group.computers] == [1, 1]
     (missing,) = [service for service in services if not group.running(service)]
-    # The master reckons it, or has just been told so by the executor.
+    # Either the master computes this reason, or the executor has just reported it.
     reasons = [line.reason for line in group.answer(group[0], ExplainService(missing)).lines]
     assert len(reasons) == 2 and all("memory" in one for one in reasons), reasons
 
@@ -206,7 +210,7 @@ def test_a_master_drains_and_leaves(new_scenario):
 
 
 def test_capacity_is_kept(new_scenario):
-    """Two places for replicas on each of three computers: never more, whatever is asked."""
+    """Each of three nodes allows two replicas, and never runs more."""
     small = msgspec.structs.replace(GIVES, replicas_max=2)
     scenario = new_scenario(3, replicas=0, contribution=small)
     group = scenario.group

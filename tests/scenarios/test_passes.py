@@ -1,4 +1,4 @@
-"""When a pass counts, as a computer judges it that neither gave it nor was shown it; and what changed nodes can do about that."""
+"""How a serving node validates access tokens issued and presented elsewhere, despite Byzantine nodes."""
 
 from __future__ import annotations
 

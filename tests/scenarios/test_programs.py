@@ -1,4 +1,4 @@
-"""What programs keep: who can open it, whose word counts, whose quota it fills, and how it ends."""
+"""Objects that services store: who can decrypt and write them, their quota, and their removal."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from colla.sim.group import SimGroup
 
 
 class Story:
-    """Three members, the first with a service. What a name holds is told by its content key."""
+    """Three members, of whom the first owns a service. An object's content key stands in for its content."""
 
     def __init__(self, **quotas: int) -> None:
         self.group = SimGroup(0, config=Config(quotas=QuotaConfig(taken_over_at_once=2, **quotas)))
@@ -65,7 +65,7 @@ class Story:
             return error.code
 
     def key_holders(self, name: str) -> set[Computer]:
-        """Whatever their nodes would refuse to do."""
+        """Return the nodes for which the object's key is encrypted, regardless of access checks."""
         entry = self.owner.core.names.find(self.path(name))
         assert entry and entry.current.named and entry.current.named.under
         about = Key(KIND_KEY, self.service + entry.current.named.under.key)
@@ -73,7 +73,9 @@ class Story:
         return {self.group.of(one.node) for record in records for one in decode_given(record.body).keys}
 
     def forge(self, liar: Computer, name: str, number: int) -> None:
-        """A name, or without one the end of all, in the log that it has."""
+        """Forge a record in the attacker's log that writes `name`, or that ends all names if `name`
+        is empty.
+        """
         logs = [one.log for one in liar.core.book.all_records(TOPIC_PROGRAMS) if one.log.node == liar.node]
         log = logs[0] if logs else Log(liar.node, LogId(bytes(16)), TOPIC_PROGRAMS)
         named = Named(

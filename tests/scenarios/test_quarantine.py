@@ -1,4 +1,6 @@
-"""A record that breaks whoever reads it costs its own matter only; everything else of the group goes on."""
+"""A record that makes its reader raise an exception is quarantined, and the rest of the group keeps
+working.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +21,18 @@ from colla.sim.computer import Computer
 
 @pytest.fixture
 def election() -> Election:
-    """Which election the group uses plays no part here."""
+    """Use one election method, since it does not affect these tests."""
     return Election.HASHING
 
 
 @pytest.fixture
 def seed() -> int:
-    """Nor does chance."""
+    """Use one seed, since randomness does not affect these tests."""
     return 0
 
 
 def breaks(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, bad: Any) -> None:
-    """Let a function of colla have a fault with some of its arguments."""
+    """Patch a function so that it raises for the arguments that satisfy `bad`."""
     original = getattr(owner, name)
 
     def faulty(*arguments: Any) -> Any:
@@ -46,7 +48,7 @@ def told(computer: Computer) -> list[str]:
 
 
 def is_inactive(held: Catalogue, service: ServiceId, *_: Any) -> bool:
-    """Only one service of the test is created so."""
+    """Return whether the service is inactive, which identifies the poisoned one in this test."""
     return any(not decode_wanted(one.body).active for one in held._versions(KIND_WANTED, service))
 
 
@@ -70,7 +72,7 @@ def test_a_service_that_cannot_be_read_breaks_no_other(new_scenario: Any, monkey
         group.run(20.0)
         assert group[2].core.catalogue.service(poison) is None
         assert group[2].core.catalogue.service(web) is not None
-    # A version without the fault reads what was held all the time.
+    # A version without the bug reads the record, which was retained all along.
     group.crash(*group.computers)
     group.restart(*group.computers)
     group.until(lambda: all(one.core.catalogue.service(poison) for one in group.up()), 30.0, "it is read")

@@ -1,4 +1,4 @@
-"""A member with a program of its own floods the group: all drop the same, and everybody else goes on."""
+"""When a Byzantine member floods the group with records, all nodes drop the same ones and keep working."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OBJECT = ObjectId(digest(b"notes"))
 
 
 def group_of(nodes: int) -> SimGroup:
-    """Without the checkers: they know what every author wrote down, and a liar writes nothing down."""
+    """Return a group without safety checkers, which would flag records that their author never persisted."""
     group = SimGroup(0, config=TIGHT)
     group.grow(nodes)
     group.deploy("web", replicas=1)
@@ -42,7 +42,7 @@ def named(path: str) -> Named:
 
 
 def flood(liar: Computer, victims: list[Computer], rng: Random) -> None:
-    """Names and services in many logs, to each of the others in another order, some of it to nobody."""
+    """Send names and services in many logs, giving each victim a different subset in a different order."""
     identity = liar.settings.identity
     records = []
     for nth in range(4):

@@ -1,4 +1,4 @@
-"""Replicas, objects and computers fail; the group repairs what it can, and tells what it cannot."""
+"""The group repairs failed replicas, lost objects and failed nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_a_replica_crashes(new_scenario):
 
 
 def test_the_only_replica_dies_with_its_computer(new_scenario):
-    """In a small group, whether or not the service's master dies with it, nobody is without answer for over four seconds."""
+    """In a small group, the outage lasts at most four seconds, even if the master fails too."""
     scenario = new_scenario(3, replicas=1)
     group, web = scenario.group, scenario.services["web"]
     group.crash(group.running_on(web)[0])
@@ -43,7 +43,7 @@ def test_a_hanging_replica_is_replaced(new_scenario):
     ids=["fails to launch", "never listens", "crashes at once"],
 )
 def test_where_it_does_not_run_it_runs_elsewhere(new_scenario, behaviour):
-    """On two of five computers the program does not work; another service there is not touched."""
+    """The program fails on two of five nodes. Another service on those nodes is unaffected."""
     scenario = new_scenario(5, replicas=5)
     group, web = scenario.group, scenario.services["web"]
     for computer in group.computers[1:3]:
@@ -62,7 +62,7 @@ def test_a_lost_object_is_copied_again(new_scenario):
     site = group[0].core.catalogue.service(web).specification.object
     holders = [computer for computer in group.computers if site in computer.objects.sizes]
     assert len(holders) >= 3
-    # All copies but one go, two with their computers.
+    # All copies but one are lost, two of them with their nodes.
     group.crash(*holders[1:3])
     for computer in holders[3:]:
         computer.objects.damage(site)
@@ -89,7 +89,7 @@ def test_a_corrupt_object_is_fetched_again(new_scenario):
 
 
 def test_suspend_and_resume(new_scenario):
-    """A laptop with the master and a replica sleeps for ten minutes; nothing of what it believed holds."""
+    """A laptop that is the master sleeps for minutes, and all of its state is stale when it resumes."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     laptop = group.master_of(web)
@@ -105,7 +105,7 @@ def test_suspend_and_resume(new_scenario):
 
 @pytest.mark.parametrize("slept_s", [8.0, 45.0, 600.0])
 def test_who_wakes_up_is_back_at_once(new_scenario, slept_s: float):
-    """The others closed its links while it slept and could not be told: it trusts none of them."""
+    """Its peers closed the links while it slept, so it must discard all of them and reconnect."""
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
     laptop = group[2]
@@ -156,7 +156,7 @@ def test_agents_restart_and_replicas_go_on(new_scenario):
 
 
 def test_stalls_make_no_absence(new_scenario):
-    """A starved computer, whose loop stands still for up to two seconds again and again, is not taken for dead."""
+    """An overloaded node whose event loop repeatedly stalls for up to two seconds is not marked offline."""
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]
     rng = group.world.random("stalls")

@@ -1,4 +1,4 @@
-"""The right number of replicas of the right version: spares, scaling, updates, what is missing and why, and who is told."""
+"""Replica counts and versions: spares, scaling, rolling updates, explanations, and location updates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.parametrize("seed", [0])
 
 
 def modify(group, service, at, version):
-    """Ask for a new version, whose files are in place."""
+    """Store the files of a new version, and request the update."""
     specification = at.core.catalogue.service(service).specification
     site = ObjectId(digest(b"%d" % version))
     at.put_object(site, specification.object_bytes)
@@ -26,7 +26,7 @@ def modify(group, service, at, version):
 
 
 def versions(group, service):
-    """Of the replicas that answer."""
+    """Return the versions of the replicas that are serving."""
     return [
         run.specification.version
         for one in group.computers
@@ -40,7 +40,7 @@ def told(group, kind):
 
 
 def idle_runner(group, service):
-    """A computer that runs a replica and does not master."""
+    """Return a node that runs a replica of the service but is not its master."""
     return next(one for one in group.running_on(service) if one not in group.masters(service))
 
 
@@ -66,7 +66,9 @@ def test_no_spares_when_many_are_late_together(new_scenario):
 
 
 def test_all_services_of_one_silent_computer_get_their_spares(new_scenario):
-    """None waits until the absence is confirmed, also where one master has several of them there."""
+    """No service waits for the failure to be confirmed, even if one master has several replicas on
+    that node.
+    """
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
     services = [group.deploy(f"s{number}", 3) for number in range(16)]
@@ -108,7 +110,7 @@ def test_what_is_missing_is_told_and_why_names_every_node(new_scenario):
 
 @pytest.mark.parametrize(("computers", "replicas", "least"), [(5, 3, 3), (3, 3, 2), (1, 1, 0)])
 def test_an_update_replaces_one_after_the_other(new_scenario, computers, replicas, least):
-    """With a free computer the new one serves before an old one stops."""
+    """If a node is free, the new replica serves before an old one stops."""
     scenario = new_scenario(computers, replicas)
     group, web = scenario.group, scenario.services["web"]
     modify(group, web, group[0], 2)
@@ -153,7 +155,7 @@ def test_executors_start_two_at_a_time(new_scenario):
 
 
 def test_the_likeliest_next_executor_gets_the_files_ahead(new_scenario):
-    """Where no copies lie around anyway: one computer alone keeps files."""
+    """Only one node has a repository, so no executor has the files by chance."""
     agents = tuple(kind for kind in GIVES.agents if kind is not AgentKind.REPOSITORY)
     scenario = new_scenario(5, replicas=0, contribution=msgspec.structs.replace(GIVES, agents=agents))
     group, ears = scenario.group, Ears(scenario.group)

@@ -1,4 +1,4 @@
-"""Where the data of a service begin, who gets their seats and votes, and what owners' decisions do to them."""
+"""Volume bootstrap, the placement of volume replicas and votes, and the effects of changed contributions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def group_of(nodes: int, **keeping: Any) -> SimGroup:
 
 
 class Kept:
-    """A service of the first computer's member, and people who write into it."""
+    """A stateful service of the first node's member, with clients that write to it."""
 
     def __init__(self, group: SimGroup, *, later: bool = False, **keeps: Any) -> None:
         self.group = group
@@ -52,7 +52,9 @@ class Kept:
         )
 
     def writer(self, within_s: float = 9.0) -> Computer:
-        """Where the next write is confirmed. All earlier ones are there."""
+        """Wait for the next confirmed write, assert that no earlier one is lost, and return the confirming
+        node.
+        """
         began_s, writes = self.group.world.now_s, self.clients.writes
         self.group.until(lambda: bool(writes) and writes[-1][0] > began_s, within_s, "a write is confirmed")
         assert set(self.clients.confirmed) <= set(writes[-1][2].seats.kept(self.service).notes)

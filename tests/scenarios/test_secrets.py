@@ -1,4 +1,4 @@
-"""Secrets reach the executors that were chosen, and nobody else, whoever is away."""
+"""Secrets reach only the executors that were chosen, whichever nodes are offline."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from colla.sim.group import OBJECT_BYTES, SimGroup
 
 
 def shop(election, nodes=5, replicas=2, needs=("PASSWORD",)):
-    """A group whose first computer, which runs nothing itself, owns a service that needs secrets."""
+    """Return a group and a service that needs secrets, owned by the first node, which runs nothing itself."""
     group = SimGroup(7, election, replay="pytest tests/scenarios/test_secrets.py")
     group.grow(nodes)
     group.run(5.0)
@@ -39,7 +39,7 @@ def set_secrets(group, service, at=None, **values):
 
 
 def secrets_of(group, service):
-    """What each replica that answers was started with, by computer."""
+    """Return the secrets that each serving replica was started with, by node name."""
     return {
         computer.name: running.secrets
         for computer in group.running_on(service)
@@ -53,7 +53,7 @@ def all_have(group, service, replicas=2, **values):
 
 
 def can_read(group, service):
-    """Who holds the keys of all secrets now."""
+    """Return the running nodes that can decrypt the service's secrets."""
     return [one for one in group.up() if one.core.keyring.reveal(service)]
 
 
@@ -77,7 +77,7 @@ def test_a_service_waits_for_its_secrets_and_they_move_without_its_owner():
     group.crash(owner, died)
     group.until(lambda: all_have(group, service, PASSWORD="one"), 30.0, "the one that runs passes the key on")
 
-    # All power is lost, and the owner stays away: what executors kept is enough.
+    # After a total power failure with the owner still offline, the keys that executors stored are enough.
     others = [one for one in group.computers if one not in (owner, died)]
     group.crash(*others)
     group.run(5.0)
@@ -106,7 +106,7 @@ def test_who_was_not_chosen_asks_in_vain():
     set_secrets(group, service, PASSWORD="one")
     group.until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it runs")
     holders = can_read(group, service)
-    # The master may send holders to whomever it chose, itself too.
+    # The master may direct key holders to any node that it chooses, including itself.
     trusted = [*holders, group.master_of(service)]
     curious = next(one for one in group.computers if one not in trusted)
     wanted = tuple(secret.id for secret in owner.core.catalogue.service(service).secrets)

@@ -1,8 +1,8 @@
-"""The code moves as the tables of transitions say that stand in the docstrings of the mechanisms.
+"""The code follows the state transition tables in its docstrings.
 
-After every step of every node in turmoil, the states of all its machines are compared with those before: each change must
-be a path of its table (one step may take several transitions). And every state of every table is seen at last, so that
-no table speaks of what does not exist. `tools/diagrams.py` reads the same tables.
+After each step of each node in a chaotic simulation, every state change must be a path in its table; one step
+may take several transitions. Every state of every table must also be reached, so that no table describes a
+state that does not exist. `tools/diagrams.py` reads the same tables.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ pytestmark = pytest.mark.extended
 States = Mapping[Hashable, str]
 SEEDS = range(2)
 SCENARIOS = 4
-"""So many of chaos, one after the other."""
+"""The number of chaos scenarios that run in sequence."""
 LARGE_BYTES = 3_000_000
-"""So large that not all objects that come at once are fetched at once."""
+"""An object size so large that some concurrent fetches have to queue."""
 BY_NAME = {machine.what: machine for machine in machines()}
 
 
@@ -101,12 +101,15 @@ PROBES: dict[str, Callable[[Core], States]] = {
     "one session with one peer": _sessions,
     "one offer": _offers,
 }
-"""How to see the states of one node's machines. What an executor does with an order is over within one step."""
+"""Table title -> function that reads the states on one node.
+
+Orders finish within a step and have no probe.
+"""
 MOMENTARY = ("one order (an offer, a stop order, a supervision) for one service",)
 
 
 def reachable(machine: Machine) -> dict[str, dict[str, None]]:
-    """From each state, all states to which some path of the table leads that does not pass through nothing."""
+    """Return the states reachable from each state, without passing through the start and end pseudo-state."""
     after: dict[str, dict[str, None]] = {}
     for one in machine.transitions:
         after.setdefault(one.before, {})[one.after] = None
@@ -121,7 +124,7 @@ REACHABLE = {name: reachable(machine) for name, machine in BY_NAME.items()}
 
 
 class Watcher(Observer):
-    """Compares the machines of a node after each of its steps with what they were before."""
+    """Compares a node's state machines before and after each of its steps."""
 
     def __init__(self) -> None:
         self.seen: dict[str, dict[str, None]] = {name: {} for name in PROBES}
@@ -131,7 +134,7 @@ class Watcher(Observer):
 
     def will_step(self, computer: Computer, event: Event) -> None:
         if self._cores.get(computer.name) is not computer.core:
-            # Other agents: whatever they found on their disk, or have done when they began, is their beginning.
+            # The node has restarted, so whatever it has loaded or done during startup is its initial state.
             self._cores[computer.name] = computer.core
             for name, probe in PROBES.items():
                 self._states[computer.name, name] = probe(computer.core)
@@ -154,7 +157,7 @@ class Watcher(Observer):
 
 @pytest.fixture(scope="module")
 def watcher() -> Watcher:
-    """Has seen turmoil with both elections."""
+    """Return a checker that has observed chaotic runs with both election methods."""
     watcher = Watcher()
     for seed in SEEDS:
         group = SimGroup(seed, list(Election)[seed % 2], line=Line(loss=0.01 * (seed % 3)))
@@ -168,7 +171,7 @@ def watcher() -> Watcher:
         group.run(25.0)
         for computer in group.computers:
             computer.environment.recover(web)
-        # Its replicas are replaced, also on computers that have to be given the key first.
+        # This replaces the replicas, including on nodes that must first receive the key.
         group[0].ask(SetSecrets(web, (("KEY", Hidden("value")),)))
         group.run(15.0)
         for number in range(8):
@@ -176,7 +179,7 @@ def watcher() -> Watcher:
             group[0].put_object(object_id, LARGE_BYTES)
             group[0].ask(PlaceObject(object_id, LARGE_BYTES))
         for computer in group.computers[:4]:
-            # So many at once that executors let some wait.
+            # Create so many services at once that executors queue some of them.
             creation = group.creation(f"of-{computer.name}", computer, replicas=6)
             computer.put_object(creation.specification.object, creation.specification.object_bytes)
             computer.ask(creation)

@@ -1,4 +1,4 @@
-"""Traces outlast the group's events and restarts; renewing a secret is proposed when it may have left, whatever clocks say."""
+"""Audit events outlast group events and restarts. Secret rotation is suggested regardless of clock skew."""
 
 from __future__ import annotations
 

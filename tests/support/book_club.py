@@ -1,4 +1,4 @@
-"""A real group of three with three sites, and a browser before its page: for the page's tests and for `make screenshots`."""
+"""A real group of three nodes with three sites and a browser, for dashboard tests and `make screenshots`."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ LOOKS = (("light", 1040), ("dark", 1040), ("light", 375))
 
 @dataclass
 class Club:
-    """The computers by their names, and the one tab."""
+    """The nodes of a group by name, and the browser tab that shows their dashboard."""
 
     computers: dict[str, Computer]
     tab: Page
 
     async def visit(self, place: str, at: str = "attic") -> None:
-        """Show a page of that computer."""
+        """Open the dashboard route `place` on the node named `at`."""
         port = (await self.computers[at].ask(lambda client: client.node())).gateway.rpartition(":")[2]
         await self.tab.goto("about:blank")
         await self.tab.goto(f"http://localhost:{port}/#/{place}")
         await self.tab.locator("h1").wait_for()
 
     async def look(self, theme: str, width: int, height: int = 760) -> None:
-        """Sit before another screen."""
+        """Set the color scheme and the viewport size in pixels."""
         await self.tab.emulate_media(color_scheme=theme)
         await self.tab.set_viewport_size({"width": width, "height": height})
 
     async def places(self, service: str, count: int) -> set[str]:
-        """Where the service runs, once that is on so many computers."""
+        """Wait until the service runs on exactly `count` nodes, and return their names."""
 
         async def found() -> set[str] | None:
             places = set(await located(self.computers["attic"], service))
@@ -53,7 +53,7 @@ class Club:
 
 
 def site(base: Path, name: str) -> Path:
-    """A folder whose front page is its name."""
+    """Create a static site whose front page contains only `name`."""
     (base / name).mkdir()
     (base / name / "index.html").write_text(name)
     return base / name
@@ -61,7 +61,7 @@ def site(base: Path, name: str) -> Path:
 
 @asynccontextmanager
 async def book_club(base: Path) -> AsyncIterator[Club]:
-    """Each member has brought one site, which runs on the computers of the two others."""
+    """Start the group. Each member deploys one site, which runs on the nodes of the other two members."""
     computers = {name: Computer(base, name) for name in PEOPLE}
     attic, *others = computers.values()
     try:
@@ -77,7 +77,7 @@ async def book_club(base: Path) -> AsyncIterator[Club]:
             context = await browser.new_context(
                 permissions=["clipboard-read", "clipboard-write"], locale="en-GB"
             )
-            # The limit of the whole test has patience with a busy computer; Playwright's has not.
+            # The test's overall timeout allows for a busy machine, but Playwright's timeout does not.
             context.set_default_timeout(0)
             club = Club(computers, await context.new_page())
             for computer, name in zip(computers.values(), SITES, strict=True):

@@ -1,10 +1,10 @@
-"""A member's node that was changed in every message it can send.
+"""A Byzantine node: a member's node that can forge every type of message.
 
-It is a real core with its own key, on real links, so that it hears and is heard like anybody. It heeds no owner, bends and withholds what
-it would have said, and makes up messages of every kind that the codec knows, out of what it knows of the group: true ids, versions and
-digests, so that its lies get past the first look. It signs what it can sign: announcements, and records about others' services.
+It is a real core with its own key and links. It ignores placement restrictions, mutates and drops its own
+messages, and fabricates messages of every type in the codec. It uses real ids, versions and digests so that
+they pass basic validation. It also signs announcements, and records about other members' services.
 
-As a program it is a real node, changed to tell everybody the messages that a test leaves in its folder (`tell`).
+Run as a program, it is a real node that broadcasts the messages that a test passes to `inject_messages`.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from colla.model.record import TOPIC_CATALOGUE, Key, SignedRecord, Stamp, encode
 from colla.model.service import Origin, RunsOn, Service
 
 TERM_LEAST = 1000
-"""No term that it makes up is lower, and no honest one gets so far: so they can be told apart."""
+"""The lowest forged term. Honest terms never get this high, so tests can tell the two apart."""
 LIES_NAME = "lies"
 
 
 class Greedy(Setting):
-    """What a changed node goes by: whatever a service's owner says, it may master and run it."""
+    """A context that treats every node as allowed to master and run every service."""
 
     __slots__ = ()
 
@@ -62,19 +62,19 @@ def fields_of(kind: Any) -> dict[str, Any]:
 
 
 def sending(core: Core, to: NodeId, message: Message, now: Instant) -> Send:
-    """With the proof that it hears the other, without which little counts."""
+    """Return a `Send` effect with a liveness proof, without which the receiver ignores most messages."""
     return Send(to, message, proof=core.presence.echoes.proof(to, now))
 
 
 class ChangedNode:
-    """Changes the core; it is after that service. `told` counts the lies that were messages, by kind."""
+    """Patches a core to attack `service`. `forged_counts` counts the decodable forged messages by type."""
 
     def __init__(self, core: Core, rng: Random, service: Service, habits: Sequence[type] = ()) -> None:
         self._core, self._rng, self._service = core, rng, service
         self._me = core.identity.node
         self._others = core.setting.others()
         self.told: Counter[type] = Counter()
-        # Some lies harm only when they are kept up, and others are not in their way: each liar has habits.
+        # Some attacks only work when repeated without interference, so each node favors a few message types.
         self._habits = habits or rng.sample(core.codec.types, 4)
         self._bends, self._withholds = rng.choice((0.0, 0.1, 0.5)), rng.choice((0.0, 0.0, 0.3))
         self._unsaid: list[type] = []
@@ -108,7 +108,7 @@ class ChangedNode:
         core.step = self._step  # type: ignore[method-assign]
 
     def lies(self, now: Instant) -> list[Send]:
-        """What it says unasked at one time: its habits, and in turn every other kind."""
+        """Return one round of unsolicited messages: two favorite types, and two of all types in rotation."""
         kinds = self._core.codec.types
         if len(self._unsaid) < 2:
             self._unsaid = self._rng.sample(kinds, len(kinds)) + self._unsaid
@@ -119,7 +119,7 @@ class ChangedNode:
         return sends
 
     def forge(self, now: Instant) -> None:
-        """Sign a record about the service as if it were its own, or claim to have had its name first."""
+        """Sign a record about the service as if this node owned it, or backdate a claim to its name."""
         service, member = self._service, self._core.setting.member()
         rival, nonce = catalogue.new_service_id(self._rng, member)
         mine, anybody = replace(service.specification, owner=member), catalogue.Entrusted(RunsOn())
@@ -136,7 +136,7 @@ class ChangedNode:
         )
         items = [(Key(kind, subject), encode_body(body) if body else b"")]
         if subject == rival and self._rng.random() < 0.5:
-            # As a gift it bears the name of the true one's owner, too.
+            # Transferring the rival service gives it the real owner's qualified name too.
             items.append(
                 (Key(catalogue.KIND_ADOPTED, rival), encode_body(catalogue.Adopted(service.owner, anybody)))
             )
@@ -155,7 +155,7 @@ class ChangedNode:
         return effects
 
     def _message(self, kind: type, true: Message | None = None) -> Message:
-        """One that the others can read: made up, or a true one with one field made up."""
+        """Return a decodable message: entirely fabricated, or a real one with one fabricated field."""
         codec, fields = self._core.codec, fields_of(kind)
         refusal = None
         for _ in range(200):
@@ -174,7 +174,7 @@ class ChangedNode:
         raise AssertionError(f"teach the changed node to make up {kind.__name__}: {refusal}")
 
     def _plausible(self, lie: Any) -> Any:
-        """With what has to fit for it to be looked at."""
+        """Correct the digests, ids and payloads that a receiver checks before it processes the message."""
         if isinstance(lie, Mastership | Supervision):
             return replace(lie, digest=digest_of(lie.entries))
         if isinstance(lie, KeysQuery | KeysErrand):
@@ -227,14 +227,18 @@ class ChangedNode:
 
 
 def tell(folder: Path, lies: Sequence[Message]) -> Path:
-    """Have the changed node of that folder say this to everybody, once. The file is gone when it has."""
+    """Make the Byzantine node in this directory broadcast the messages once.
+
+    Returns:
+        The path of a file that the node deletes after sending them.
+    """
     draft = folder / f"{LIES_NAME}.new"
     draft.write_bytes(msgspec.msgpack.encode([msgspec.msgpack.encode(lie) for lie in lies]))
     return draft.rename(folder / LIES_NAME)
 
 
 def main() -> int:
-    """`changed_node.py FOLDER`, in place of `python -m colla.node FOLDER`."""
+    """Run as `byzantine_node.py DIRECTORY`, in place of `python -m colla.node DIRECTORY`."""
     from colla.node.__main__ import main as run
 
     path, honest_step = Path(sys.argv[1]) / LIES_NAME, Core.step

@@ -1,7 +1,7 @@
-"""Real computers for tests: each a `colla up` process with its own data folder, killed as a power failure kills.
+"""Real nodes for tests: each is a `colla up` process with its own data directory.
 
-A computer's processes carry a mark in their environment; `unplug` kills every process that carries it and all
-their descendants (environment programs and replicas live in sessions of their own), again until none is left.
+All processes of a node carry a marker environment variable. `cut_power` kills every marked process and its
+descendants until none is left, because environments and replicas run in their own sessions.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ T = TypeVar("T")
 
 
 def everything(environments: tuple[str, ...] = ("static",)) -> Contribution:
-    """A contribution that carries all five agents."""
+    """Return a contribution with all five agents, 2 CPUs, 1 GiB of memory and 1 GiB of disk."""
     return gives_all(2.0, 1024**3, 1024**3, environments)
 
 
 class Computer:
-    """One computer with one node. `prefix` is put before its commands (to enter a network namespace)."""
+    """A real node process. `prefix` is prepended to its commands, for example to enter a network
+    namespace.
+    """
 
     def __init__(self, base: Path, name: str, prefix: Sequence[str] = ()) -> None:
         self.name = name
@@ -47,19 +49,19 @@ class Computer:
         self._mark = f"{MARK}={self.home}"
 
     def found(self, group: str, election: str, contribution: Contribution, member: str = "anna") -> None:
-        """Found a group here."""
+        """Create a new group in this node's data directory, without starting the node."""
         self.folder = found_group(
             self.home, group, election, member, self.name, contribution, gateway_port=0, lan_discovery=False
         )
 
     def prepare(self, ticket: str, contribution: Contribution, member: str = "ben") -> None:
-        """Get ready to join with a ticket."""
+        """Prepare the data directory so that the node joins a group with this join token when it starts."""
         self.folder = prepare_join(
             self.home, ticket, member, self.name, contribution, gateway_port=0, lan_discovery=False
         )
 
     def start(self) -> None:
-        """Start the node's process."""
+        """Start the node process without waiting for it."""
         log = (self.home / "test.log").open("ab")
         environment = dict(os.environ) | {MARK: str(self.home)}
         command = [*self.prefix, self.python, "-m", "colla", "up", "--home", str(self.home)]
@@ -69,7 +71,7 @@ class Computer:
         log.close()
 
     async def up(self) -> types.NodeReport:
-        """Start and wait until the node has joined. A failure shows the end of its log."""
+        """Start the node and wait until it has joined. A failure includes the end of its log."""
         self.start()
         try:
             return await eventually(self._joined, f"{self.name} is up")
@@ -89,16 +91,16 @@ class Computer:
         return report if report.joined else None
 
     def client(self) -> Client:
-        """A client of this computer's node."""
+        """Return a new client for this node's local API."""
         return Client(self.folder)
 
     async def ask(self, question: Callable[[Client], Awaitable[T]]) -> T:
-        """One question through a client of its own."""
+        """Call the given function with a new API client, and return its result."""
         async with self.client() as client:
             return await question(client)
 
     def marked(self) -> list[psutil.Process]:
-        """All processes of this computer."""
+        """Return all processes that belong to this node, including descendants."""
         found: dict[int, psutil.Process] = {}
         for process in psutil.process_iter():
             try:
@@ -111,7 +113,7 @@ class Computer:
         return list(found.values())
 
     def unplug(self) -> float:
-        """Power failure: every process is killed at once. Returns the monotonic time of the first kill."""
+        """Kill all of the node's processes, as a power failure would. Return the monotonic start time."""
         at_s = time.monotonic()
         for _ in range(50):
             processes = self.marked()
@@ -128,13 +130,13 @@ class Computer:
         return at_s
 
     async def stop(self) -> int:
-        """Stop the node politely; returns its exit code."""
+        """Stop the node gracefully and return its exit code."""
         assert self.process is not None
         self.process.terminate()
         return await asyncio.to_thread(self.process.wait)
 
     def log_tail(self, lines: int = 40) -> str:
-        """The end of the node's log."""
+        """Return the last lines of the node's log."""
         path = self.home / "test.log"
         text = path.read_text(errors="replace") if path.exists() else ""
         return f"--- log of {self.name}\n" + "\n".join(text.splitlines()[-lines:])
@@ -143,7 +145,7 @@ class Computer:
 async def make_group(
     base: Path, election: str, count: int, environments: tuple[str, ...] = ("static",)
 ) -> list[Computer]:
-    """A running group of `count` computers on loopback, each of a member of its own, everybody seeing everybody."""
+    """Start `count` nodes on loopback, one per member, and wait until they all see each other."""
     computers = [Computer(base, f"home{number}") for number in range(1, count + 1)]
     computers[0].found("circle", election, everything(environments))
     await computers[0].up()
@@ -157,7 +159,7 @@ async def make_group(
 
 
 async def sees(computer: Computer, count: int) -> bool:
-    """Whether this computer sees exactly `count` computers present."""
+    """Return whether this node sees exactly `count` nodes, including itself, as online or suspected."""
     reports = await computer.ask(lambda client: client.computers())
     return sum(report.phase in ("online", "suspected") for report in reports) == count
 
@@ -165,7 +167,7 @@ async def sees(computer: Computer, count: int) -> bool:
 async def deploy(
     computer: Computer, folder: Path, name: str, replicas: int, **more: Any
 ) -> types.WrittenAnswer:
-    """Put a folder and deploy it, as `colla deploy` does; static unless told otherwise."""
+    """Upload a directory and deploy it, as `colla deploy` does. The default environment is `static`."""
     async with computer.client() as client:
         put = await client.put(folder)
         wanted = types.Specification(name, more.pop("environment", "static"), **more)
@@ -173,13 +175,13 @@ async def deploy(
 
 
 async def located(computer: Computer, name: str) -> dict[str, str]:
-    """The live replicas as the master tells this computer: computer's name to replica id."""
+    """Return the live replicas of a service as reported to this node: node name -> replica id."""
     service = await computer.ask(lambda client: client.service(name))
     return {replica.node_name: replica.replica for replica in service.locations}
 
 
 async def page(computer: Computer, name: str) -> str | None:
-    """The front page of a service through the computer's own gateway; None unless it answers 200."""
+    """Fetch `/` of a service through the node's gateway. Return None unless the status is 200."""
     gateway = (await computer.ask(lambda client: client.node())).gateway
     headers = {"Host": f"{name}.localhost"}
     async with (

@@ -1,4 +1,4 @@
-"""Containers for tests: a driver with Podman's storage in a folder of the test's own, and what was launched by it."""
+"""A container driver for tests, with Podman's storage in a temporary directory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from colla.model.service import Limits, Program
 
 @contextmanager
 def own_podman(folder: Path) -> Iterator[None]:
-    """Everything of Podman stays in `folder`; at the end the process that serves its API ends too."""
+    """Keep all Podman state in the given directory, and stop Podman's API service on exit."""
     with pytest.MonkeyPatch.context() as patch:
         for name, text in oci.podman_settings(folder).items():
             patch.setenv(name, text)
@@ -41,14 +41,14 @@ def shell(script: str) -> tuple[str, ...]:
 
 
 async def run_in(replica: Any, program: str, script: str) -> str:
-    """What the script says in that container."""
+    """Run a shell script in the replica's container named `program`, and return its output."""
     return "".join(
         [line.text async for line in replica.exec(ExecRequest(command=shell(script), program=program))]
     )
 
 
 class Bench:
-    """A driver with its folder, and what was launched."""
+    """A container driver, its runtime directory, and the replicas that it launched."""
 
     def __init__(self, folder: Path) -> None:
         from colla.environments.container import ContainerDriver
@@ -62,19 +62,19 @@ class Bench:
         return self.spec_of(oci.image(command, files, **more.pop("image", {})), **more)
 
     def spec_of(self, image: dict[str, bytes], **more: Any) -> ReplicaSpec:
-        """To run this image."""
+        """Return a replica specification that runs this image."""
         artifact = oci.write_folder(self.folder / secrets.token_hex(4), image)
         more.setdefault("limits", Limits(memory_bytes=64 << 20, cpus=1.0, processes=32))
         return replica_spec(artifact, name="garden", replica=secrets.token_hex(16), **more)
 
     def household(self, files: dict[str, bytes], *programs: Program, **more: Any) -> ReplicaSpec:
-        """To run these, all of the image that is among the files."""
+        """Return a specification for a pod of `programs`, which all use the image in `files`."""
         return self.spec_of(
             files, programs=programs, **{"limits": Limits(0, 0, 0), "stop_grace_s": 60.0} | more
         )
 
     async def ready(self, spec: ReplicaSpec) -> tuple[Any, Place]:
-        """Launched, and all of it up."""
+        """Launch a replica and wait until all of its containers are ready."""
         replica, place = await self.launch(spec)
         while not (report := read_report(place.path)).ready:
             assert not read_notes(place.status).ended, (
@@ -96,7 +96,7 @@ class Bench:
             await eventually(lambda: any(text in line.text for line in self.driver.logs(place, 0)))
 
     async def close(self) -> None:
-        """End what was launched."""
+        """Stop all launched replicas."""
         for replica in self.replicas:
             await replica.stop("SIGTERM", 0.2)
             await replica.until_exit()

@@ -1,6 +1,7 @@
-"""Each rule of the pen left out on purpose, and a scene in which the checkers of `sim/notes.py` must miss it.
+"""Mutations that each disable one rule of the volume protocol, with a scenario that must expose each one.
 
-Run as a program, it says after how many seeds of the hunt each is missed: `PYTHONPATH=. python tests/support/data_mutations.py 80`.
+Run as a program, it prints how many random simulation seeds it takes to catch each mutation: `PYTHONPATH=.
+python tests/support/volume_mutations.py 80`.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def own_state(patch: MonkeyPatch) -> None:
 
 
 def then_peace(wiki: Wiki, seconds: float, *these: acts.Act) -> None:
-    """Each act comes at its time; people write until peace."""
+    """Perform each action at its time while clients write for `seconds`, then end all faults and settle."""
     for act in these:
         wiki.stage.after(act.at_s, wiki.do, act)
     wiki.group.run(seconds)
@@ -245,7 +246,7 @@ LEFT_OUT = (
 
 
 def seeds_until_missed(breaks: Callable[[MonkeyPatch], None], seeds_max: int) -> int | None:
-    """One seed of each group is tried."""
+    """Return how many seeds ran until one failed, or None. One seed of each seed group is tried."""
     with MonkeyPatch.context() as patch:
         breaks(patch)
         return next(

@@ -1,4 +1,4 @@
-"""A simulated group with a service into which people write, and what tests ask of it."""
+"""A simulated group with a stateful service, clients that write to it, and assertions about its volume."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ FOLLOWED = Habit()
 
 
 class Wiki:
-    """It has all its seats when it is made. With `witness`, there are two, and the third computer runs nothing."""
+    """A simulated stateful service whose volume replicas all exist once it is constructed.
+
+    With `witness`, two nodes store the volume and the third has no environments.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,7 @@ class Wiki:
         return sorted(seat.role for seat in self.status(self.writer).seats)
 
     def lasting_branches(self) -> list[Branch]:
-        """Those that wait for a person."""
+        """Return the branches that do not expire and so wait for an operator."""
         disks = [one.seats.kept(self.service) for one in self.group.computers]
         return [branch for kept in disks for branch, _ in kept.branches if not branch.until_ms]
 
@@ -78,26 +81,26 @@ class Wiki:
         return [write for write in self.clients.writes if write[0] >= began_s]
 
     def answering(self, seconds: float) -> list[Computer]:
-        """Write for so long; where that was confirmed."""
+        """Write for `seconds`, and return the nodes that confirmed a write."""
         return list(dict.fromkeys(where for _, _, where in self._write_for(seconds)))
 
     def longest_pause_s(self, seconds: float) -> float:
-        """Write for so long; the longest time without a confirmation."""
+        """Write for `seconds`, and return the longest interval without a confirmation."""
         moments = [self.stage.now_s, *(at_s for _, at_s, _ in self._write_for(seconds)), self.stage.now_s]
         return max(later - earlier for earlier, later in pairwise(moments))
 
     def answers_within(self, seconds: float) -> None:
-        """A write that is made from now on is confirmed."""
+        """Assert that a new write is confirmed within `seconds`."""
         began_s = self.stage.now_s
         self.group.until(lambda: self.clients.writes[-1][0] > began_s, seconds, "a write is confirmed")
 
     def ends(self) -> None:
-        """Peace comes, and every confirmed note is in the truth or in a branch."""
+        """End all faults, and assert that every confirmed note is on the primary or in a branch."""
         self.stage.peace()
         self.clients.settle()
         assert not self.clients.forgiven, "a confirmed note was on one disk only"
 
     def ends_whole(self) -> None:
-        """Peace comes, and every confirmed note is in the truth."""
+        """End all faults, and assert that every confirmed note is on the primary."""
         self.ends()
         assert set(self.clients.confirmed) <= set(self.truth)

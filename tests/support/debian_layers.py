@@ -1,4 +1,4 @@
-"""Layers of images made of Debian's packages: fetched by apt, unpacked without running their scripts, and kept between runs."""
+"""Image layers built from Debian packages: downloaded with apt, unpacked without scripts, and cached."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PACKAGES = {
 NEEDLESS = re.compile(
     r"(lib)?perl|.*-perl$|libllvm|libz3|locales|debconf|dpkg|galera|iproute2|passwd|fonts-|gawk|rsync|libx265|libsvt|libaom|libmagic"
 )
-"""What only installing needs, or what is large and not used."""
+"""Packages that are only needed for installation, or are large and unused."""
 LEFT_OUT = (
     "usr/share/doc",
     "usr/share/man",
@@ -42,14 +42,14 @@ LEFT_OUT = (
 
 
 def problem() -> str:
-    """Why such layers cannot be made here; empty when they can."""
+    """Return the reason why layers cannot be built on this machine, or "" if they can."""
     if shutil.which("apt-get") is None or not any(Path("/var/lib/apt/lists").glob("*debian*Packages*")):
         return "apt knows no packages of Debian here"
     return ""
 
 
 def layer(name: str) -> Path:
-    """The archive with those packages and what they need, but for what the base has."""
+    """Return a tar file with the named package set and its dependencies, minus those in the base layer."""
     recipe = repr((BASE, PACKAGES[name], NEEDLESS.pattern, LEFT_OUT))
     path = CACHE / f"{name}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}.tar"
     CACHE.mkdir(parents=True, exist_ok=True)

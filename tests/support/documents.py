@@ -1,11 +1,11 @@
-"""Reads the shell blocks of a Markdown page and runs them as its reader would: in order, in one shell.
+"""Extracts the shell blocks of a Markdown page and runs them in order in one shell, as a reader would.
 
-A block is fenced with three backticks and `sh`, `bash` or `console`; in a `console` block the lines after `$ ` are the
-commands and all others are what they print. The shell begins in an empty home folder with the project's
-programs on its PATH, and stops at the first command that fails. `<!-- not run: reason -->` on the line before a block
-keeps it from being run.
+A block is fenced with three backticks and `sh`, `bash` or `console`. In a `console` block, lines that start
+with `$ ` are commands and the others are output. The shell starts in an empty home directory with the
+project's programs on its PATH, and stops at the first failing command. `<!-- not run: reason -->` on the line
+before a block skips it.
 
-Invariant: when a session is closed, nothing that its blocks started is running any more, daemons included.
+Invariant: closing a session ends every process that its blocks started, including daemons.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SESSION_MARK = "COLLA_DOCUMENT_SESSION"
 
 @dataclass(frozen=True)
 class Block:
-    """One shell block: the page's path, the line it begins on, its commands, and why it is not run, or ""."""
+    """A shell block: its page, its first line number, its commands, and the reason to skip it, or ""."""
 
     document: str
     line: int
@@ -49,11 +49,11 @@ class Block:
 
 
 class BlockFailed(AssertionError):
-    """A block's command failed, took too long, or follows one that did."""
+    """A block failed, timed out, or follows a block that did."""
 
 
 def read_blocks(document: str, text: str) -> Iterator[Block]:
-    """The shell blocks of a page, in order. Blocks inside HTML comments are no blocks."""
+    """Yield the shell blocks of a page in order, ignoring those inside HTML comments."""
     for found in FENCE.finditer(text):
         if found["language"] not in SHELLS:
             continue
@@ -69,7 +69,7 @@ def read_blocks(document: str, text: str) -> Iterator[Block]:
 
 
 def console_commands(lines: list[str]) -> Iterator[str]:
-    """What a reader typed in a `console` block: after `$ `, and after `> ` where a command goes on."""
+    """Yield the commands of a `console` block: lines after `$ `, and continuation lines after `> `."""
     typing = False
     for line in lines:
         if line.startswith("$ "):
@@ -82,7 +82,7 @@ def console_commands(lines: list[str]) -> Iterator[str]:
 
 
 class Session:
-    """The shell of one document. Use as a context manager."""
+    """The shell that runs the blocks of one document. Use it as a context manager."""
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="colla-document-", ignore_cleanup_errors=True)
@@ -126,7 +126,11 @@ class Session:
         }
 
     def run(self, block: Block, timeout_s: float = BLOCK_TIMEOUT_S) -> str:
-        """Run one block and return what it printed. Raises `BlockFailed`."""
+        """Run one block and return its output.
+
+        Raises:
+            BlockFailedError: The block failed or timed out, or an earlier block did.
+        """
         where = f"{block.document}:{block.line}"
         if self._failed:
             raise BlockFailed(f"{where} was not reached: {self._failed} failed")
@@ -134,7 +138,7 @@ class Session:
         script = Path(self._folder.name, f"block-{self._blocks}.sh")
         printed = script.with_suffix(".out")
         script.write_text(block.commands + "\n", "utf-8")
-        # The pipe to us is closed for what the block starts, or a daemon would keep it open for ever.
+        # Close our pipe for the block's children. Otherwise a daemon would keep it open forever.
         run = f". {shlex.quote(str(script))} </dev/null >{shlex.quote(str(printed))} 2>&1 {self._write}>&-"
         assert self._shell.stdin is not None
         self._shell.stdin.write(f"set -eo pipefail; {run}; set +eo pipefail; echo done >&{self._write}\n")
@@ -148,7 +152,7 @@ class Session:
         return output
 
     def _wait(self, timeout_s: float) -> str | None:
-        """The line that ends a block, "" when the shell ended instead, None after `timeout_s`."""
+        """Return the line that ends a block, "" if the shell exited, or None after `timeout_s`."""
         patience = Patience(timeout_s)
         while (left_s := patience.left_s()) > 0:
             if select.select([self._done], [], [], min(left_s, LOOK_S_MAX))[0]:
@@ -156,7 +160,7 @@ class Session:
         return None
 
     def close(self) -> None:
-        """End the shell and everything that was started in it, however it tried to get away."""
+        """End the shell and every process started in it, including detached ones."""
         assert self._shell.stdin is not None
         self._shell.stdin.close()
         left = [process for process in psutil.process_iter() if self._is_ours(process)]
@@ -171,7 +175,7 @@ class Session:
         self._folder.cleanup()
 
     def _is_ours(self, process: psutil.Process) -> bool:
-        """Children inherit the mark; who cleared its environment is known by the folder it is in."""
+        """Return whether a process inherited the session's marker, or works in the session's directory."""
         try:
             if process.environ().get(SESSION_MARK) == self._mark:
                 return True

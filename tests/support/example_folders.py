@@ -1,6 +1,6 @@
-"""The examples of the repository, for tests: where they are, and how they are deployed as `colla deploy` does it.
+"""Locates the repository's examples and deploys them as `colla deploy` does.
 
-Their packages come from the environment that runs the tests, copied file by file: nothing is fetched.
+Their Python packages are copied from the test environment, so nothing is downloaded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FOLDER = Path(__file__).parents[2] / "examples"
 
 
 def copied(name: str, target: Path) -> Path:
-    """The example's own files, somewhere else, so that a test may add to them; nothing that would be fetched."""
+    """Copy an example into `target`, without its downloaded or generated files, and return the copy."""
     ignore = shutil.ignore_patterns(
         "packages", "requirements.txt", "__pycache__", "node_modules", "video", "public"
     )
@@ -32,7 +32,7 @@ def copied(name: str, target: Path) -> Path:
 
 
 def with_packages(folder: Path, *names: str) -> None:
-    """Put the installed packages of these names, and what they need, into `folder/packages`, as pip --target does."""
+    """Copy installed packages and their dependencies into `packages/`, like `pip install --target`."""
     wanted, seen = list(names), {}
     while wanted:
         name = wanted.pop()
@@ -51,7 +51,7 @@ def with_packages(folder: Path, *names: str) -> None:
 
 
 async def deployed(computer: Computer, folder: Path, replicas: int) -> types.WrittenAnswer:
-    """Deploy an example as `colla deploy FOLDER --replicas N` does, its colla.toml included; see `with_packages`."""
+    """Deploy an example with its colla.toml, as `colla deploy --replicas N` does. See `vendor_packages`."""
     plan = plan_deploy(folder, Said(replicas=replicas, env={"PYTHONPATH": "packages"}))
     async with computer.client() as client:
         put = await client.put(folder)
@@ -61,26 +61,26 @@ async def deployed(computer: Computer, folder: Path, replicas: int) -> types.Wri
 
 
 def endpoint_of(computer: Computer, replica: str) -> Path:
-    """The Unix socket of a replica, for a test that wants this one and no other (the gateway chooses by itself)."""
+    """Return the Unix socket of one specific replica, so that a test can bypass the gateway."""
     (found,) = computer.home.rglob(f"replicas/{replica}")
     return RuntimeFolder(found.parent.parent).place(ReplicaId(bytes.fromhex(replica))).endpoint
 
 
 class DirectDoor:
-    """A TCP port on loopback that leads to one replica's socket."""
+    """A TCP proxy from a loopback port to one replica's Unix socket."""
 
     def __init__(self, endpoint: Path) -> None:
         self._endpoint = endpoint
         self._listening: asyncio.Server | None = None
 
     async def open(self) -> str:
-        """Its address."""
+        """Start listening, and return the address as `host:port`."""
         self._listening = await asyncio.start_server(self._carry, "127.0.0.1", 0)
         host, port = self._listening.sockets[0].getsockname()
         return f"{host}:{port}"
 
     def close(self) -> None:
-        """Listen no longer."""
+        """Stop listening."""
         if self._listening is not None:
             self._listening.close()
 

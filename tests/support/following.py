@@ -1,6 +1,6 @@
-"""A real program with its follower in the process environment, and the node's side of it in memory. Everything blocks.
+"""A real program with its capture sidecar in the process environment, and an in-memory node side.
 
-The program does what it is told: `followed.do("python statements")`.
+All calls block. The program executes the Python statements that a test passes to `CapturedProgram.do`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ for order in line:
 
 
 class Followed:
-    """One service on one computer, started any number of times."""
+    """A stateful service on one node that can be started repeatedly."""
 
     def __init__(self, driver: ProcessDriver, folder: Path) -> None:
         self.driver, self.folder = driver, folder
@@ -93,14 +93,14 @@ class Followed:
         self.do("")
 
     def do(self, statements: str) -> Any:
-        """What the program has in `answer` afterwards."""
+        """Execute Python statements in the program, and return the value that they assign to `answer`."""
         print(json.dumps(textwrap.dedent(statements)), file=self._line, flush=True)
         answer = self._line.readline()
         assert answer, "the program has ended"
         return json.loads(answer)
 
     def confirm(self, statements: str = "") -> Any:
-        """The same, once the node has what it wrote."""
+        """Execute statements like `do`, then wait until the node has received the resulting changes."""
         answer = self.do(statements)
         problem = self.node.mark()
         assert not problem, problem
@@ -115,7 +115,7 @@ class Followed:
         return next(each for each in below if "bridge.follower" in " ".join(each.cmdline()))
 
     def stop(self, grace_s: float = 60.0) -> None:
-        """Politely, with the last batch."""
+        """Stop the program gracefully and receive its last batch of changes."""
 
         async def both() -> None:
             await asyncio.gather(
@@ -126,7 +126,7 @@ class Followed:
         self.until_exit()
 
     def die(self) -> None:
-        """The computer, with its disk."""
+        """Kill the program and delete its volume directories, as if the machine were destroyed."""
         if self._runs:
             self.replica._kill_now()
             self.until_exit()
@@ -147,7 +147,7 @@ class Followed:
 
     @property
     def files(self) -> dict[str, bytes]:
-        """What the node has, but for the program itself and the follower's notes."""
+        """The captured files by path, without the program itself and the sidecar's metadata."""
         own = (b".colla/", b"app/obedient.py")
         return {
             os.fsdecode(path): bytes(data)
@@ -157,7 +157,7 @@ class Followed:
 
     @contextmanager
     def database(self, path: str = "data/db") -> Iterator[sqlite3.Connection]:
-        """As a successor would find it; it must be sound."""
+        """Open a copy of the captured database, as a new primary would find it, and check its integrity."""
         for end in ("", "-wal", "-shm", "-journal"):
             (self.folder / f"copy{end}").unlink(missing_ok=True)
             if (content := self.node.contents.get((path + end).encode())) is not None:

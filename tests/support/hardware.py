@@ -1,4 +1,4 @@
-"""What is wrong with one real computer of a test and no other: a full disk, a slow one, a clock, a flipped bit."""
+"""Hardware faults for a single real node: a full disk, a slow disk, clock skew, and a flipped bit."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ time.time = lambda right=time.time: right() + {seconds}
 
 @contextlib.contextmanager
 def own_disk(computer: Computer) -> Iterator[None]:
-    """Its group's folder lies in memory, in a mount namespace that only its processes are in."""
+    """Move the node's group directory to a tmpfs in a mount namespace that only this node uses."""
     command = ["unshare", "-Urm", "sh", "-c", MOUNT, str(computer.folder)]
     with subprocess.Popen(
         command, cwd=computer.folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -47,7 +47,7 @@ def own_disk(computer: Computer) -> Iterator[None]:
 
 
 def fill(computer: Computer) -> Path:
-    """Shrink its `own_disk` to 16 MiB and take all that is free of it; the file that does."""
+    """Shrink the node's `private_disk` to 16 MiB, fill it, and return the file that takes the space."""
     shrink = ["mount", "--options-mode", "ignore", "-o", "remount,size=16m"]
     subprocess.run([*computer.prefix, *shrink, computer.home / computer.folder.name], check=True)
     ballast = computer.folder / "ballast"
@@ -63,19 +63,19 @@ def fill(computer: Computer) -> Path:
 
 
 def slow_disk(computer: Computer) -> Path:
-    """From its next start on, its database commits nothing while the returned file exists."""
+    """From the node's next start, block its database commits while the returned file exists."""
     mark = computer.home / "slow"
     _begin_with(computer, SLOW_COMMITS.format(mark=str(mark)))
     return mark
 
 
 def wrong_clock(computer: Computer, seconds: float) -> None:
-    """From its next start on, its node reads a clock that is ahead by so much."""
+    """From the node's next start, set its wall clock ahead by `seconds`."""
     _begin_with(computer, WRONG_CLOCK.format(seconds=seconds))
 
 
 async def mostly_off(computer: Computer) -> Computer:
-    """It has noted, as laptops do, that it was off for half of yesterday."""
+    """Store an uptime history in which the node was off for half of the last day, like a laptop."""
     store = RecordStore.open(computer.folder / "group.db", print)
     store.load()
     hours = msgspec.msgpack.encode((time.time(), 86400.0, [(80000.0, 43200.0)]))
@@ -85,7 +85,7 @@ async def mostly_off(computer: Computer) -> Computer:
 
 
 def flip(path: Path, place: int) -> None:
-    """One bit of the file is another."""
+    """Flip the lowest bit of the byte at `offset`."""
     mode = path.stat().st_mode
     path.chmod(0o600)
     with path.open("r+b") as file:

@@ -1,4 +1,4 @@
-"""A node's ear for tests: records what links report and lets a test wait for a condition over it."""
+"""Records link events, and lets a test wait for a condition on them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from colla.node.links import LinkStream
 
 
 class Recorder:
-    """Implements `LinkEvents`."""
+    """An implementation of `LinkEvents` that records every event."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, NodeId, str]] = []
@@ -50,12 +50,12 @@ class Recorder:
         self.streams.put_nowait((peer, kind, stream))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until `condition()` holds; it is looked at after each event."""
+        """Wait until `condition()` is true. It is evaluated after each event."""
         while not condition():
             self._changed.clear()
             await self._changed.wait()
 
     async def frames_from(self, peer: NodeId, count: int) -> list[bytes]:
-        """The frames from `peer`, once there are at least `count`."""
+        """Wait for at least `count` frames from `peer`, and return all of its frames."""
         await self.until(lambda: len(self.frames.get(peer, [])) >= count)
         return self.frames[peer]

@@ -1,4 +1,4 @@
-"""Streams between two nodes in memory, whose ends can be made to misbehave."""
+"""In-memory streams between two nodes, with fault injection."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PIPE_BYTES_MAX = 512 * 1024
 
 
 class Pipe:
-    """One direction of a stream: bytes, bounded, with an end."""
+    """One direction of a stream: a bounded byte buffer that can end or break."""
 
     def __init__(self) -> None:
         self.buffer = bytearray()
@@ -43,7 +43,7 @@ class Pipe:
 
 
 class MemoryStream:
-    """A `LinkStream` in memory. `on_write(data)` may change what is written, raise, or wait for ever."""
+    """An in-memory `LinkStream`. `on_write(data)` may change the data, raise, or block forever."""
 
     def __init__(self, incoming: Pipe, outgoing: Pipe) -> None:
         self.incoming = incoming
@@ -69,6 +69,6 @@ class MemoryStream:
 
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
-    """Both ends of one stream."""
+    """Return both ends of a new stream."""
     there, back = Pipe(), Pipe()
     return MemoryStream(back, there), MemoryStream(there, back)

@@ -1,4 +1,4 @@
-"""Mechanisms of the product, broken on purpose: each function replaces a method of one for the time of a test."""
+"""Deliberate bugs for mutation tests. Each function patches one mechanism for the duration of a test."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def forgets_to_store(patch: MonkeyPatch) -> None:
 
 def ignores_refusals(patch: MonkeyPatch) -> None:
     def nothing(*arguments: Any, **named: Any) -> None:
-        """Whoever asks is told that nothing speaks against it."""
+        """Accept every request."""
 
     patch.setattr(replicas, "refuses_one_more", nothing)
     patch.setattr(replicas, "refuses_service", nothing)

@@ -1,6 +1,6 @@
-"""Scenes in which a broken mechanism shows: small stories of a simulated group with every checker on.
+"""Short simulations, with all checkers enabled, that expose the bugs in `mutation_patches`.
 
-Each ends by demanding consistency; none of them fails as long as nothing is broken.
+Each scenario ends by requiring a consistent group, and passes when no mutation is applied.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FORMING_S = 15.0
 
 
 class Scene:
-    """A group of one member per computer with the service `web` running, all checkers on."""
+    """A simulated group with one member per node, the service `web` running, and all checkers enabled."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Scene:
         return [one for one in self.group.computers if one not in without]
 
     def gives_no(self, agent: AgentKind, *computers: Computer) -> None:
-        """These owners give everything but that agent."""
+        """Remove `agent` from the contributions of these nodes."""
         for computer in computers:
             gives = computer.settings.contribution
             agents = tuple(kind for kind in gives.agents if kind is not agent)
@@ -68,7 +68,7 @@ class Scene:
 
 
 def two_masters_and_a_bridge(seed: int) -> None:
-    """Two sides that do not reach each other, a computer between them that reaches both; then all is well again."""
+    """Partition two sides while one node still reaches both, then heal the partition."""
     scene = Scene(seed, 5)
     group = scene.group
     group.partition(group.computers[:2], group.computers[3:])
@@ -81,7 +81,7 @@ def two_masters_and_a_bridge(seed: int) -> None:
 
 
 def news_is_lost_on_the_way(seed: int) -> None:
-    """One computer misses a record, gets the next one, and may repair that only by sessions."""
+    """Make one node miss a record and receive the next, so that only anti-entropy can fill the gap."""
     scene = Scene(seed, 3, replicas=0)
     group = scene.group
     losing = [
@@ -96,7 +96,7 @@ def news_is_lost_on_the_way(seed: int) -> None:
 
 
 def much_to_tell(seed: int) -> None:
-    """One computer misses more than one message carries, then hears the newest; the rest it is told bit by bit."""
+    """Make one node miss more records than fit in one message, and then receive the newest one."""
     records = msgspec.structs.replace(PRODUCT.records, delta_bytes_max=1024)
     scene = Scene(seed, 3, replicas=0, config=msgspec.structs.replace(PRODUCT, records=records))
     group = scene.group
@@ -126,7 +126,7 @@ def everybody_restarts_after_an_elimination(seed: int) -> None:
 
 
 def the_power_fails_right_after_a_write(seed: int) -> None:
-    """Somebody is told that a write is safe on two disks; at once everything is dark, and one of the two is broken."""
+    """Cut all power after writes are acknowledged on two disks, and wipe one of the two."""
     scene = Scene(seed, 4, replicas=0)
     group = scene.group
     web = group.deploy("web", replicas=1, at=group[0], active=False)
@@ -152,7 +152,7 @@ def an_owner_pauses(seed: int) -> None:
 
 
 def both_sides_change_the_same(seed: int) -> None:
-    """The owner and an administrator change one service while they cannot hear each other."""
+    """Let the owner and an administrator change one service on opposite sides of a partition."""
     scene = Scene(seed, 4, replicas=0)
     group = scene.group
     web = group.deploy("web", replicas=1, at=group[3])
@@ -168,7 +168,7 @@ def both_sides_change_the_same(seed: int) -> None:
 
 
 def masters_die_by_contention(seed: int) -> None:
-    """Six in a row. A successor takes about two seconds, most of which goes to noticing."""
+    """Crash six masters in a row. A failover takes about two seconds, mostly for failure detection."""
     scene = Scene(seed, 6, election=Election.CONTENTION)
     group = scene.group
     took_s = 0.0
@@ -184,7 +184,7 @@ def masters_die_by_contention(seed: int) -> None:
 
 
 def orders_are_late(seed: int) -> None:
-    """A master is just about to start more replicas when its owner takes the dispatcher away; its offers are slow."""
+    """Delay a master's offers, and withdraw its dispatcher while they are in flight."""
     scene = Scene(seed, 6, replicas=1)
     group = scene.group
     master = group.master_of(scene.web)
@@ -199,7 +199,7 @@ def orders_are_late(seed: int) -> None:
 
 
 class LateOffers(Rule):
-    """The offers of one master arrive late."""
+    """A network rule that delays the offers of one master."""
 
     def __init__(self, source: str, verdict: Verdict) -> None:
         self.late = 0
@@ -223,21 +223,21 @@ def a_partition_heals(seed: int) -> None:
 
 
 def the_master_and_a_secondary_lose_each_other(seed: int) -> None:
-    """One cable is bad for a minute. Everybody else hears both, so nobody has a reason to take over."""
+    """Break one link for a minute. All other nodes reach both ends, so no takeover is justified."""
     scene = Scene(seed, 5)
     group = scene.group
     master = group.master_of(scene.web)
     secondary = group.of(master.core.dispatcher._masteries.mine[scene.web].secondaries[0])
     group.partition([master], [secondary])
     group.run(60.0)
-    # A spare, since the master does not hear the other's executor.
+    # Allow a spare, because the master cannot reach the other node's executor.
     scene.restraint.allow(launches=2)
     group.heal()
     scene.settle(60.0)
 
 
 def master_and_secondaries_die(seed: int) -> None:
-    """Who knew what runs is gone, and all of it runs on: the successor has to ask, and has nothing to start."""
+    """Crash the master and its secondaries. The successor must take inventory and start nothing."""
     scene = Scene(seed, 8, replicas=0)
     group = scene.group
     scene.gives_no(AgentKind.EXECUTOR, *group.computers[:4])
@@ -247,7 +247,7 @@ def master_and_secondaries_die(seed: int) -> None:
     scene.restraint.reset()
     master = group.master_of(scene.web)
     group.crash(master, *map(group.of, master.core.dispatcher._masteries.mine[scene.web].secondaries))
-    # Executors are far away: they answer later than a candidate waits for witnesses, and sooner than inventories end.
+    # Executors respond later than a candidate waits for witnesses, but before the inventory times out.
     group.network.add(Losing((InventoryAnswer,), verdict=Verdict(delay_s=0.7)))
     group.until(lambda: bool(group.masters(scene.web)), 20.0, "(b) somebody masters web")
     group.run(15.0)
@@ -257,7 +257,7 @@ def master_and_secondaries_die(seed: int) -> None:
 
 
 def a_computer_stalls(seed: int) -> None:
-    """For three seconds, twice: too short for anybody to be dead."""
+    """Stall two nodes for about three seconds each, which is too short to declare them dead."""
     scene = Scene(seed, 6)
     for computer in scene.group.computers[1:3]:
         computer.stall(3.4)
@@ -267,7 +267,7 @@ def a_computer_stalls(seed: int) -> None:
 
 
 def a_replica_that_nobody_wrote_down(seed: int) -> None:
-    """A node comes back with an old disk, beside a replica that this disk does not know, of a service that is no more."""
+    """Restore an old disk that has no entry for a running replica, whose service is then removed."""
     scene = Scene(seed, 3, replicas=0)
     group = scene.group
     before = {computer.name: computer.disk.snapshot() for computer in group.computers}
@@ -292,7 +292,7 @@ def a_service_is_eliminated(seed: int) -> None:
 
 
 def replicas_end(seed: int) -> None:
-    """Programs crash on computers that live: user agents that watch the service are told at once."""
+    """Crash replicas on live nodes. User agents that watch the service must be notified promptly."""
     scene = Scene(seed, 6, replicas=2)
     group = scene.group
     took_s = 0.0
@@ -305,7 +305,7 @@ def replicas_end(seed: int) -> None:
 
 
 def the_master_stands_still(seed: int) -> None:
-    """Two seconds and a half, long enough to find everybody late; nobody is gone."""
+    """Stall the master for 2.6 seconds, so that all nodes seem late to it although none has failed."""
     scene = Scene(seed, 8, replicas=4)
     for _ in range(3):
         scene.group.master_of(scene.web).stall(2.6)
@@ -315,7 +315,7 @@ def the_master_stands_still(seed: int) -> None:
 
 
 def the_master_restarts(seed: int) -> None:
-    """Its process dies and is back before anybody could notice."""
+    """Kill the master's process and restart it before any other node notices."""
     scene = Scene(seed, 4)
     for _ in range(2):
         master = scene.group.master_of(scene.web)
@@ -329,7 +329,7 @@ def the_master_restarts(seed: int) -> None:
 
 
 def somebody_forges(seed: int) -> None:
-    """A member tells the others that another member's service is eliminated, in the other's name, without the key."""
+    """Send a removal record for another member's service in that member's name, with an invalid signature."""
     scene = Scene(seed, 4)
     group = scene.group
     author, liar = group[0], group[3]

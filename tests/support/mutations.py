@@ -1,7 +1,6 @@
-"""Mechanisms broken on purpose, each with a scene in which the simulator's checkers must notice.
+"""The list of mutations, each with a scenario in which the simulator's checkers must catch it.
 
-A `Mutation` breaks one mechanism of the product by replacing a method of it, and plays a scene. The same scene passes
-when nothing is broken. `caught_by` is what the failure must say, and `means` the sentence of it for people.
+A `Mutation` breaks one mechanism by patching it, and runs a scenario that passes without the patch.
 """
 
 from __future__ import annotations
@@ -60,7 +59,10 @@ from pytest import MonkeyPatch
 
 @dataclass(frozen=True)
 class Mutation:
-    """See the module's docstring. The scene is played with each seed; it must be caught with one of them at least."""
+    """A deliberate bug and the scenario that must expose it with at least one of `seeds`.
+
+    `caught_by` is a regular expression for the expected failure, and `description` explains that failure.
+    """
 
     name: str
     means: str

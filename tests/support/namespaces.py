@@ -1,11 +1,11 @@
-"""Homes cut from each other: network namespaces joined by bridges, without root.
+"""Test networks built from network namespaces and Linux bridges, without root.
 
-`unshare -Urn` gives a network of our own; in it live two bridges and, for each computer, a further namespace whose
-cable (a veth pair) is plugged into the first bridge. Cutting moves cables to the second bridge, healing moves them
-back. Everything ends with the one process that holds the outer namespaces.
+`unshare -Urn` creates a private network with two bridges. Each node gets its own namespace, connected to the
+first bridge by a veth pair. A partition moves veth pairs to the second bridge, and healing moves them back.
+Everything disappears with the process that holds the outer namespaces.
 
-A *home* is a router, in a namespace of its own, between the bridge and the home's own network. It behaves as
-routers do: it passes nothing from outside that nobody inside asked for, and hides the home behind its one address.
+A *site* is a LAN behind a NAT router, which has its own namespace. The router masquerades the LAN behind one
+address and drops unsolicited inbound traffic.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from computers import Computer
 
 HOLD = ("sleep", "infinity")
 INTERNET = "192.88.99"
-"""Real global addresses, or nodes would not take them for public. Nobody has them any more (RFC 7526)."""
+"""A global prefix, so that nodes treat its addresses as public. It is no longer in use (RFC 7526)."""
 INTERNET6 = "3ffe:1"
-"""The same for IPv6 (RFC 3701)."""
+"""The IPv6 equivalent of `INTERNET` (RFC 3701)."""
 IPTABLES = ("iptables", "iptables-legacy")
 NAT_RULE = ("-t", "nat", "-A", "POSTROUTING", "-o", "wan0", "-j", "MASQUERADE")
 FORWARDING = "/proc/sys/net/ipv4/ip_forward"
@@ -34,7 +34,7 @@ import sys, urllib.request
 request = urllib.request.Request(sys.argv[1], headers={"Host": sys.argv[2]})
 sys.stdout.write(urllib.request.urlopen(request).read().decode())
 """
-# Not every kernel has netem: two taps, and each frame waits between them.
+# Not every kernel has netem, so this program delays each frame between two tap devices.
 FAR = """
 import collections, fcntl, os, select, struct, sys, time
 ends, waiting = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)], collections.deque(maxlen=10_000)
@@ -54,9 +54,9 @@ while True:
 
 @cache
 def nat_program() -> str:
-    """The program that makes a router of a namespace, or "" where none can."""
+    """Return the path of an iptables program that can do NAT in a namespace, or "" if there is none."""
     for name in IPTABLES:
-        # Not everybody's PATH has the folders of the system's own programs.
+        # The sbin directories are not on every user's PATH.
         program = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin")
         if program is None:
             continue
@@ -68,10 +68,10 @@ def nat_program() -> str:
 
 
 class Network:
-    """An island of namespaces. Use it as a context manager."""
+    """An isolated network of namespaces. Use it as a context manager."""
 
     def __init__(self, prefix: str = "10.77.0") -> None:
-        """`prefix` is the first three bytes of the addresses of computers and routers on the bridges."""
+        """Use `prefix` as the first three octets of the addresses of nodes and routers on the bridges."""
         self._prefix = prefix
         self._holders: list[subprocess.Popen[bytes]] = []
         self._outer = 0
@@ -96,14 +96,15 @@ class Network:
             holder.communicate()
 
     def add(self, name: str) -> list[str]:
-        """A further computer; returns the prefix for commands that run on it."""
+        """Add a namespace for a node, and return the command prefix that enters it."""
         pid = self._namespace()
         return self._plug(name, pid, "home0")
 
     def add_home(self, name: str, *, symmetric: bool = False) -> Home:
-        """A home behind a router of its own.
+        """Add a site behind its own NAT router.
 
-        The router keeps the ports of those inside; a `symmetric` one draws another port for everybody they speak to.
+        The router preserves source ports, unless it is `symmetric`: then it picks a random port per
+        destination.
         """
         pid = self._namespace()
         prefix = self._plug(name, pid, "wan0")
@@ -112,12 +113,12 @@ class Network:
         return home
 
     def cut(self, names: Sequence[str]) -> None:
-        """Cut these computers and homes off from the others; among themselves they stay connected."""
+        """Partition these nodes and sites from the rest. They stay connected to each other."""
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
 
     def join_slowly(self, round_trip_s: float) -> None:
-        """From now on whoever is `cut` is only far away."""
+        """Connect the two sides of any partition through a link with this round-trip time."""
         command = [*self._enter(self._outer), sys.executable, "-IS", "-c", FAR, str(round_trip_s / 2)]
         line = subprocess.Popen(command, stdout=subprocess.PIPE)
         self._holders.append(line)
@@ -127,19 +128,19 @@ class Network:
             self._ip("link", "set", f"far{end}", "master", f"bridge{end}", "up")
 
     def heal(self) -> None:
-        """Plug every cable into the first bridge again."""
+        """End the partition by moving every veth pair back to the first bridge."""
         for cable in self._cables.values():
             self._ip("link", "set", cable, "master", "bridge0")
 
     def _namespace(self) -> int:
-        """A further network namespace; returns the process that holds it."""
+        """Create a network namespace, and return the pid of the process that holds it."""
         holder = subprocess.Popen([*self._enter(self._outer), "unshare", "-n", *HOLD])
         self._holders.append(holder)
         _wait_for_namespace(holder.pid, not_like=self._outer)
         return holder.pid
 
     def _plug(self, name: str, pid: int, inside: str) -> list[str]:
-        """Lay a cable from the first bridge into that namespace; returns the prefix to enter it."""
+        """Connect a namespace to the first bridge, and return the command prefix that enters it."""
         number = len(self._cables) + 1
         outside = f"cable{number}"
         self._ip("link", "add", outside, "type", "veth", "peer", "name", inside, "netns", str(pid))
@@ -160,7 +161,7 @@ class Network:
 
 
 class Home:
-    """A router and the computers behind it."""
+    """A NAT router and the nodes behind it."""
 
     def __init__(
         self, network: Network, pid: int, prefix: list[str], inner_prefix: str, symmetric: bool
@@ -179,15 +180,15 @@ class Home:
             (program, *NAT_RULE, *(("--random-fully",) if symmetric else ())),
         ):
             _run([*prefix, *command])
-        # Without the drop on INPUT the router would remember who knocked in vain, and find the port taken when
-        # the computer inside knocks back: real routers have that rule.
+        # Without the DROP rule on INPUT, conntrack would remember unsolicited packets, and the port would be
+        # taken when the inner node punches its own hole. Real routers have this rule.
         for chain in ("INPUT", "FORWARD"):
             known = ("-m", "conntrack", "--ctstate", "ESTABLISHED,RELATED", "-j", "ACCEPT")
             _run([*prefix, program, "-A", chain, "-i", "wan0", *known])
             _run([*prefix, program, "-A", chain, "-i", "wan0", "-j", "DROP"])
 
     def answers(self, outside: str, *words: str) -> Callable[[], int]:
-        """The router answers who asks for a port, as `routers.py` says. Returns what tells how often it was asked."""
+        """Start the port mapping server of `routers.py`. Return a function that counts its requests."""
         program = (sys.executable, str(Path(__file__).with_name("routers.py")), nat_program())
         command = [*self._router, *program, f"{self._inner_prefix}.1", outside, *words]
         router = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
@@ -202,11 +203,11 @@ class Home:
         return asked
 
     def opened(self) -> int:
-        """How many ports the router forwards."""
+        """Return the number of ports that the router forwards."""
         return subprocess.check_output([*self._router, nat_program(), "-t", "nat", "-S"]).count(b"DNAT")
 
     def give_ipv6(self, computer: Sequence[str], number: int, other: int) -> None:
-        """This computer gets a global address, behind a firewall, and a way to the home with the `other` number."""
+        """Assign a node a global IPv6 address behind a firewall, and add a route to site number `other`."""
         firewall = f"{nat_program().replace('iptables', 'ip6tables')} -A FORWARD -i wan0"
         outside = f"""
             echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
@@ -223,7 +224,7 @@ class Home:
         _run([*computer, "sh", "-ec", inside])
 
     def add(self, name: str) -> list[str]:
-        """A further computer at home; returns the prefix for commands that run on it."""
+        """Add a namespace for a node in this site, and return the command prefix that enters it."""
         network = self._network
         self._count += 1
         pid = network._namespace()
@@ -241,7 +242,7 @@ class Home:
 
 
 async def fetch(computer: Computer, service: str) -> str | None:
-    """What the computer's own gateway answers for the service, from inside its network; None unless that is a page."""
+    """Fetch a service through the node's gateway, from inside its namespace. Return None on failure."""
     report = await computer.ask(lambda client: client.node())
     url = f"http://{report.gateway}/"
     running = await asyncio.create_subprocess_exec(
@@ -266,12 +267,12 @@ def _run(command: Sequence[str]) -> None:
 
 
 def _wait_for_namespace(pid: int, not_like: int | None = None) -> None:
-    """Wait until the process has made its namespace: its network differs from ours (and from `not_like`'s)."""
+    """Wait until the process's network namespace differs from ours and from that of `not_like`."""
     others = [Path("/proc/self/ns/net").readlink()]
     if not_like is not None:
         others.append(Path(f"/proc/{not_like}/ns/net").readlink())
     while Path(f"/proc/{pid}/ns/net").readlink() in others:
         pass
-    # The user namespace is mapped right after the network was made; nsenter needs the map.
+    # The uid map is written just after the network namespace is created, and nsenter needs it.
     while not Path(f"/proc/{pid}/uid_map").read_text().strip():
         pass

@@ -1,4 +1,4 @@
-"""People who write notes into the demo's wiki on real computers, each in a network namespace, and remember what was confirmed."""
+"""Real nodes in network namespaces that run the demo wiki, and clients that track confirmed notes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from colla.model.errors import CollaError
 from colla.model.service import Keeps
 
 GIVES = everything(("process",))
-# A socket stays in the network namespace in which it was made, whoever holds it.
+# A socket stays in the network namespace where it was created, whichever process holds it.
 SOCKET_MAKER = """
 import socket
 line = socket.socket(fileno=0)
@@ -41,7 +41,7 @@ while line.recv(1):
 
 
 class Answer(NamedTuple):
-    """What a gateway said; status 0 where there was none."""
+    """An HTTP response from a gateway. The status is 0 if the request failed without a response."""
 
     status: int
     text: str
@@ -49,7 +49,10 @@ class Answer(NamedTuple):
 
 
 class Town:
-    """A group, and a browser on each of its computers. `confirmed`: every note that was, and when."""
+    """A group with an HTTP client on each node.
+
+    `confirmed` maps each confirmed note to its monotonic time.
+    """
 
     def __init__(self, base: Path, stack: AsyncExitStack, mains: bool) -> None:
         self.base, self.stack = base, stack
@@ -66,11 +69,11 @@ class Town:
         return [one for one in self.computers if one.process is not None and one.process.poll() is None]
 
     def beside(self, *others: Computer) -> list[Computer]:
-        """The living computers but these."""
+        """Return the running nodes other than these."""
         return [one for one in self.living if one not in others]
 
     async def add(self, gives: Contribution = GIVES) -> Computer:
-        """One more computer of the founder, not yet started."""
+        """Add another node of the founding member, without starting it."""
         name = f"home{len(self.computers) + 1}"
         computer = Computer(self.base, name, self.network.add(name) + self._mains)
         self.stack.callback(computer.unplug)
@@ -99,7 +102,7 @@ class Town:
         return aiohttp.ClientSession(connector=aiohttp.TCPConnector(socket_factory=made_there))
 
     async def together(self) -> None:
-        """Wait until the living see each other, and nobody else."""
+        """Wait until the running nodes see each other and no other node."""
         for computer in self.living:
             await eventually(lambda one=computer: sees(one, len(self.living)), f"{computer.name} sees all")
 
@@ -116,7 +119,7 @@ class Town:
     async def data(
         self, at: Computer, true: Callable[[types.DataReport], object], name: str = "wiki"
     ) -> types.DataReport:
-        """What `colla volume inspect` says there, once that is true of it."""
+        """Wait until the volume's status on node `at` satisfies `condition`, and return that status."""
 
         async def found() -> types.DataReport:
             report = await at.ask(lambda client: client.data(name))
@@ -127,7 +130,7 @@ class Town:
         return await eventually(found, f"the data of {name} are as expected")
 
     async def writer(self, voters: int, name: str = "wiki") -> Computer:
-        """Who holds the pen, once exactly so many vote, and all of them are here with the data."""
+        """Wait until there are exactly `voters` voters, all online with data, and return the primary."""
 
         def settled(report: types.DataReport) -> bool:
             good = [seat.here and seat.has_data for seat in report.seats if seat.role == "voter"]
@@ -139,7 +142,7 @@ class Town:
         return next(one for one in self.computers if one.name == name)
 
     async def ask(self, at: Computer, method: str, path: str, name: str = "wiki", **more: Any) -> Answer:
-        """One request through that computer's gateway."""
+        """Send one request through the gateway of node `at`."""
         headers = {"Host": f"{name}.localhost"} | more.pop("headers", {})
         try:
             if not self._gateways.get(at.process):
@@ -153,7 +156,7 @@ class Town:
             return Answer(0, repr(error))
 
     async def write(self, at: Computer) -> str | None:
-        """Try to add a note; it, if that was confirmed."""
+        """Try to add a note. Return the note if it was confirmed, or None."""
         note = f"Note {next(self._numbers)}, written at {at.name}."
         if (await self.ask(at, "POST", "/", data=note)).status != 200:
             return None
@@ -161,11 +164,11 @@ class Town:
         return note
 
     async def written(self, at: Computer) -> str:
-        """Write until a note is confirmed."""
+        """Write until a note is confirmed, and return that note."""
         return await eventually(lambda: self.write(at), f"a note is confirmed at {at.name}")
 
     async def got(self, at: Computer, path: str, name: str = "wiki", **more: Any) -> Answer:
-        """Ask until that is there."""
+        """Repeat a GET request until the status is 200, and return the response."""
 
         async def there() -> Answer:
             answer = await self.ask(at, "GET", path, name, **more)
@@ -176,7 +179,7 @@ class Town:
         return await eventually(there, f"{name} answers at {at.name}")
 
     async def lost(self, at: Computer) -> list[str]:
-        """The confirmed notes that are not in the wiki. None may be there twice."""
+        """Return the confirmed notes that the wiki lacks, and assert that it has no duplicates."""
         confirmed = list(self.confirmed)
         notes = (await self.got(at, "/sentences")).text.splitlines()
         there = set(notes)
@@ -185,7 +188,9 @@ class Town:
 
     @asynccontextmanager
     async def writing(self, places: Sequence[Computer], pause_s: float = 0.02) -> AsyncIterator[None]:
-        """Meanwhile one person at each of these writes on, whatever happens."""
+        """Keep one client writing through each of these nodes while the block runs, ignoring failed
+        writes.
+        """
 
         async def person(at: Computer) -> None:
             while True:
@@ -201,7 +206,7 @@ class Town:
         assert isinstance(ended, asyncio.CancelledError), ended
 
     async def more(self, count: int) -> None:
-        """Wait until so many more notes are confirmed."""
+        """Wait until `count` more notes are confirmed."""
         enough = len(self.confirmed) + count
         await eventually(lambda: len(self.confirmed) >= enough, f"{count} more notes are confirmed")
 
@@ -213,8 +218,12 @@ def tell_all(processes: Sequence[psutil.Process], number: signal.Signals) -> Non
 
 
 async def power_fails(*computers: Computer, burnt: Computer | None = None) -> tuple[float, int]:
-    """All of them stand still at once, in the midst of whatever they do, and their seats lose what was not synced. Of the `burnt` one
-    nothing that services kept is left. Returns when that was, and how many writes to disks were undone.
+    """Cut the power of these nodes at once, so that their volume replicas lose unsynced writes.
+
+    Args:
+        destroyed: A node that also loses all of its volume replicas.
+    Returns:
+        The monotonic time of the failure, and the number of disk writes that were undone.
     """
 
     def strike() -> tuple[float, int]:
@@ -232,7 +241,11 @@ async def power_fails(*computers: Computer, burnt: Computer | None = None) -> tu
 
 
 class Death(NamedTuple):
-    """`silent_s`: until a note was confirmed again; `lost_s`: how long before the death each lost one had been."""
+    """The outcome of losing the primary.
+
+    `downtime_s` is the time until a note was confirmed again. `lost_s` has the age of each lost note at the
+    time of the failure. `undone` counts the disk writes that were undone.
+    """
 
     silent_s: float
     lost_s: list[float]
@@ -240,8 +253,10 @@ class Death(NamedTuple):
 
 
 async def writer_dies(town: Town, notes: int, *, with_seats: bool) -> Death:
-    """Of three computers the writer's burns while people write at all of them, perhaps in a power failure of the others; it comes back
-    empty when it has a successor.
+    """Destroy the primary of three nodes while clients write through all of them.
+
+    With `with_standbys`, the other two nodes lose power too. The old primary rejoins empty after the
+    failover.
     """
     writer = await town.writer(3)
     others = town.beside(writer)
@@ -258,7 +273,10 @@ async def writer_dies(town: Town, notes: int, *, with_seats: bool) -> Death:
 
 @asynccontextmanager
 async def town_of(base: Path, count: int, *, mains: bool = True) -> AsyncIterator[Town]:
-    """So many computers that see each other. On `mains` they can lose unsynced writes, and write more slowly. A failure shows the ends of their logs."""
+    """Start a cluster of `count` connected nodes. A failure prints the ends of their logs.
+
+    With `track_unsynced`, a power failure can undo unsynced writes, but writing is slower.
+    """
     async with AsyncExitStack() as stack:
         town = Town(base, stack, mains)
         try:

@@ -1,6 +1,6 @@
-"""Container images for tests, made without any registry or engine: busybox and a few files, as `docker save` writes them.
+"""Builds test images in `docker save` format from busybox and a few files, without a registry or engine.
 
-And Podman with its storage in a folder of the test's own, so that nothing of it meets what else runs on the computer.
+It also configures Podman to use private storage, so that tests do not affect other containers on the machine.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
 """
-# The last line: where a user has one user id alone, files of images cannot have other owners.
+# The last line is for users with a single uid, for whom image files cannot have other owners.
 STORAGE_CONF = """
 [storage]
 driver = "{driver}"
@@ -53,14 +53,17 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def problem() -> str:
-    """Why containers cannot be tested here; empty when they can."""
+    """Return the reason why containers cannot be tested on this machine, or "" if they can."""
     if shutil.which("podman") is None:
         return "podman is not installed"
     return "" if BUSYBOX.exists() else "busybox-static is not installed"
 
 
 def podman_settings(folder: Path, driver: str = "vfs") -> dict[str, str]:
-    """Variables for whoever starts Podman, after whose settings everything of it stays in this folder."""
+    """Write Podman configuration that keeps all state in this directory.
+
+    Return the variables to select it.
+    """
     folder.mkdir(exist_ok=True)
     settings = {
         "containers.conf": CONTAINERS_CONF,
@@ -75,7 +78,7 @@ def podman_settings(folder: Path, driver: str = "vfs") -> dict[str, str]:
 
 
 def layer(files: dict[str, bytes]) -> bytes:
-    """A layer with busybox and these files (paths without a leading slash)."""
+    """Return a layer with busybox and these files, whose paths have no leading slash."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w") as archive:
         for folder in ("bin", "tmp", "www"):
@@ -95,7 +98,7 @@ def layer(files: dict[str, bytes]) -> bytes:
 def image(
     command: list[str], files: dict[str, bytes] | None = None, *, port: int | None = 8080, **config: Any
 ) -> dict[str, bytes]:
-    """The files of an image's archive: `manifest.json`, the configuration, one layer."""
+    """Return the files of an image archive by path: `manifest.json`, the configuration, and one layer."""
     content = layer(files or {})
     settings: dict[str, Any] = {"Cmd": command, "Env": ["PATH=/bin"]}
     if port is not None:
@@ -114,7 +117,7 @@ def image(
 
 
 def with_layer(image: dict[str, bytes], content: bytes) -> dict[str, bytes]:
-    """The image with one more layer on top."""
+    """Return the image with one more layer on top."""
     (entry,) = json.loads(image["manifest.json"])
     about = json.loads(image[entry["Config"]])
     about["rootfs"]["diff_ids"].append(f"sha256:{_sha(content)}")
@@ -127,7 +130,7 @@ def with_layer(image: dict[str, bytes], content: bytes) -> dict[str, bytes]:
 
 
 def write_folder(folder: Path, files: dict[str, bytes]) -> Path:
-    """The archive unpacked."""
+    """Write the files into a directory, and return it."""
     for name, data in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
@@ -135,7 +138,7 @@ def write_folder(folder: Path, files: dict[str, bytes]) -> Path:
 
 
 def write_archive(path: Path, files: dict[str, bytes], mode: str = "w") -> Path:
-    """The archive as a file."""
+    """Write the files into a tar archive, and return its path."""
     with tarfile.open(path, mode) as archive:  # type: ignore[call-overload]
         for name, data in files.items():
             _add(archive, name, data, 0o644)

@@ -1,4 +1,4 @@
-"""Somebody without any rights, for tests that run as root."""
+"""An unprivileged user for tests that run as root."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ INTERPRETERS = (Path(sys.base_prefix) / "bin" / "python3", Path("/usr/bin/python
 
 
 class Nobody:
-    """Starts Python as a user who owns nothing but one folder."""
+    """Runs programs as the user `nobody`, who owns a single directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.settings: dict[str, str] = {}
 
     def find_python(self) -> str:
-        """Make a virtual environment that sees what this one sees; why that cannot be done, or ""."""
+        """Create a virtual environment with the current packages. Return the reason for a failure, or ""."""
         said = "no interpreter"
         for interpreter in INTERPRETERS:
             shutil.rmtree(self.folder / "venv", ignore_errors=True)
@@ -58,28 +58,28 @@ class Nobody:
         return said
 
     def python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run it to its end."""
+        """Run Python with these arguments as this user, and wait for it to exit."""
         return self.run(*self.program(*arguments))
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Run any program to its end."""
+        """Run a command as this user, and wait for it to exit."""
         own = {"HOME": str(self.folder), "TMPDIR": str(self.folder)} | self.settings
         variables = [f"{name}={value}" for name, value in own.items()]
         return subprocess.run([*AS_NOBODY, *variables, *command], capture_output=True, text=True)
 
     def program(self, *arguments: str) -> list[str]:
-        """The command alone."""
+        """Return the Python command line, without the prefix that switches the user."""
         return [str(self.folder / "venv" / "bin" / "python"), *arguments]
 
 
 @contextmanager
 def ordinary_user() -> Iterator[Nobody]:
-    """One with a folder and a Python; skips the test where there can be none."""
+    """Yield a user with a directory and a working Python, or skip the test if that is impossible."""
     if sys.platform != "linux" or os.getuid() != 0:
         pytest.skip("not started by root: all other tests are about an ordinary user already")
     if shutil.which("setpriv") is None:
         pytest.skip("setpriv is not installed")
-    # Not below pytest's own folders, which are root's alone.
+    # Only root can access pytest's temporary directories.
     with tempfile.TemporaryDirectory(prefix="colla-nobody-", dir="/tmp") as name:
         os.chown(name, NOBODY, NOBODY)
         Path(name).chmod(0o755)

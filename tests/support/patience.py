@@ -1,9 +1,8 @@
-"""Waiting for what must come true, however busy the computer is.
+"""Waiting for conditions, with timeouts that tolerate a busy machine.
 
-A limit only ends what waits in vain; it never says how fast something has to be. So it counts the time in which no
-program of this computer had to wait for a processor or a disk, and a part of the rest, or what hangs would do so for
-ever. Tests have no other limits: what is awaited without one is ended by the limit of the whole test, which counts in
-the same way (`tests/conftest.py`) and tells where everything waits.
+A timeout only ends a hung wait; it never asserts speed. Time during which programs waited for a CPU or a disk
+therefore counts only partly. Tests use no other timeouts: every other wait is ended by the test's overall
+timeout, which counts in the same way and prints all stacks (see `tests/conftest.py`).
 """
 
 from __future__ import annotations
@@ -20,21 +19,21 @@ from colla.model.errors import CollaError
 T = TypeVar("T")
 LIMIT_S = 120.0
 BUSY_SHARE = 0.2
-"""What counts of the time in which others were in the way."""
+"""The minimum fraction of elapsed time that counts toward a timeout, however busy the machine is."""
 LOOK_S_MAX = 5.0
-"""Whoever has patience looks at least this often; if more passed, the computer itself stood still."""
+"""The longest interval between deadline checks. A longer gap means that the whole machine was paused."""
 PRESSURE = (Path("/proc/pressure/cpu"), Path("/proc/pressure/io"))
 
 
 class Patience:
-    """So many seconds of a computer that has time."""
+    """A timeout in seconds that discounts time lost to CPU and disk contention."""
 
     def __init__(self, limit_s: float = LIMIT_S) -> None:
         self._left_s = limit_s
         self._at_s, self._stalled_s = time.monotonic(), stalled_s()
 
     def left_s(self) -> float:
-        """What is left now; to be asked every `LOOK_S_MAX` seconds."""
+        """Return the remaining seconds. Call this at least every `POLL_S_MAX` seconds."""
         at_s, stalled = time.monotonic(), stalled_s()
         passed_s = min(at_s - self._at_s, LOOK_S_MAX)
         self._left_s -= max(passed_s - (stalled - self._stalled_s), passed_s * BUSY_SHARE)
@@ -43,9 +42,9 @@ class Patience:
 
 
 def stalled_s() -> float:
-    """For how long, since some moment, programs have waited for processors or disks (Linux: pressure stall information).
+    """Return the cumulative seconds that programs have waited for CPUs or disks.
 
-    Where nobody counts that, they may always have.
+    Without Linux pressure stall information, all time counts as stalled.
     """
     try:
         return sum(int(file.read_text().partition("total=")[2].split()[0]) for file in PRESSURE) / 1e6
@@ -54,7 +53,11 @@ def stalled_s() -> float:
 
 
 async def eventually(probe: Callable[[], Awaitable[T | None] | T | None], what: str = "it comes true") -> T:
-    """Ask `probe` until it gives something true, and return that; a `CollaError` means not yet."""
+    """Call `probe` until it returns a true value, and return that value. A `CollaError` means "not yet".
+
+    Raises:
+        AssertionError: The timeout expired. The message includes `what` and the last result.
+    """
     patience, pause_s = Patience(), 0.001
     last: object = None
     while patience.left_s() > 0:

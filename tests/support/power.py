@@ -1,9 +1,8 @@
-"""A power failure that takes what seats had not synced, of data and of promises: killing a process alone leaves all that it wrote.
+"""Simulates a power failure by undoing the unsynced writes of volume replicas, both data and promises.
 
-    computer.prefix += on_mains(tmp_path)      # before it starts
-    computer.unplug(); lose_unsynced(computer.home)
-
-Contents and sizes of files are taken back; their names are not.
+Killing a process is not enough, because the kernel keeps everything that it wrote. Add `track_writes_prefix`
+to a node's command prefix before it starts, and call `lose_unsynced` after killing it. File contents and
+sizes are rolled back; file names are not.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ NOTE = struct.Struct("qqq")
 
 
 def on_mains(folder: Path) -> list[str]:
-    """What stands before a command whose writes shall be noted; it is built in `folder`."""
+    """Build the write-tracking library in this directory, and return a command prefix that preloads it."""
     library = folder / "power.so"
     if not library.exists():
         subprocess.run(
@@ -30,7 +29,10 @@ def on_mains(folder: Path) -> list[str]:
 
 
 def lose_unsynced(folder: Path, chance: Random | None = None) -> int:
-    """Undo them below this folder, whose writers are dead; by `chance` only some, as disks write in any order. Returns how many."""
+    """Undo the unsynced writes below this directory, and return their number. The writers must be dead.
+
+    With `chance`, only a random subset is undone, because disks reorder writes.
+    """
     lost = 0
     for path in sorted(folder.rglob("*.db*.unsynced")):
         data, at, notes = path.read_bytes(), 0, []

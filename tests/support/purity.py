@@ -1,8 +1,8 @@
-"""Finds in a syntax tree what the pure core must not do: look at the world, or iterate over a set.
+"""Static checks that the pure core uses no ambient state and never iterates over a set.
 
-No type inference: a name counts as a set where the same file says so, by an annotation or by an assignment from
-an expression that makes one; an attribute, where every class of the core that declares it says so. What slips
-through is caught at run time, by the simulator's runs under several hash seeds.
+There is no type inference. A name counts as a set if its file annotates it as one or assigns a set expression
+to it. An attribute counts if every core class that declares it annotates it as a set. The simulator catches
+the remaining cases by running under several hash seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ORDER_SENSITIVE = frozenset(
 
 
 def ambient_use(tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """(line, what is wrong) for each look at the world beside the arguments."""
+    """Yield (line, problem) for each use of ambient state, such as I/O, clocks or global randomness."""
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):
@@ -64,7 +64,7 @@ def ambient_use(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def set_attributes(trees: Iterable[ast.Module]) -> frozenset[str]:
-    """The attributes that are sets wherever the core declares them."""
+    """Return the attribute names that are sets in every declaration."""
     found: dict[str, bool] = {}
     for tree in trees:
         for node in ast.walk(tree):
@@ -84,7 +84,7 @@ def set_attributes(trees: Iterable[ast.Module]) -> frozenset[str]:
 
 
 def set_iteration(tree: ast.Module, attributes: frozenset[str]) -> Iterator[tuple[int, str]]:
-    """(line, what is wrong) for each place where the order of a set's elements can be seen."""
+    """Yield (line, problem) for each place that depends on the iteration order of a set."""
     for scope in ast.walk(tree):
         if isinstance(scope, ast.Module | ast.FunctionDef | ast.AsyncFunctionDef):
             sets = Sets(scope, attributes)
@@ -93,7 +93,7 @@ def set_iteration(tree: ast.Module, attributes: frozenset[str]) -> Iterator[tupl
 
 
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
-    """All nodes below `scope` that are not in a function of their own."""
+    """Yield all syntax nodes below `scope`, without descending into nested functions."""
     for child in ast.iter_child_nodes(scope):
         yield child
         if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -111,7 +111,7 @@ def is_set_type(annotation: ast.expr | None) -> bool:
 
 
 class Sets:
-    """Which names of one scope are sets, and where their order shows."""
+    """Finds the names in one scope that are sets, and the uses that depend on their order."""
 
     def __init__(
         self, scope: ast.Module | ast.FunctionDef | ast.AsyncFunctionDef, attributes: frozenset[str]
@@ -122,7 +122,7 @@ class Sets:
             arguments = [*scope.args.posonlyargs, *scope.args.args, *scope.args.kwonlyargs]
             self.names |= {each.arg: None for each in arguments if is_set_type(each.annotation)}
         self.indifferent: list[ast.expr] = []
-        """Expressions whose consumer does not care for their order."""
+        """Expressions whose consumer ignores the order of their elements."""
         for node in own_nodes(scope):
             match node:
                 case ast.Call(func=ast.Name(id=name), args=[argument]) if name in ORDER_INDIFFERENT:
@@ -152,7 +152,7 @@ class Sets:
                 return False
 
     def seen_by(self, node: ast.AST) -> Iterator[tuple[int, str]]:
-        """(line, what is wrong) when `node` itself goes through a set in the set's order."""
+        """Yield (line, problem) if `node` itself iterates over a set."""
         match node:
             case ast.For(iter=source):
                 sources = [source]
@@ -176,7 +176,7 @@ class Sets:
 
 
 def is_keys_view(expression: ast.expr) -> bool:
-    """Whether the expression is `x.keys()` or `x.items()`, whose operators make sets."""
+    """Return whether the expression is `x.keys()` or `x.items()`, whose operators produce sets."""
     match expression:
         case ast.Call(func=ast.Attribute(attr="keys" | "items"), args=[]):
             return True

@@ -1,8 +1,8 @@
-"""A small laboratory for records: nodes with a book, sessions, multicast and writes, and wires between them.
+"""An in-memory test harness for record replication: record sets, anti-entropy, gossip and writes.
 
-Everything happens in memory, one effect or message at a time, so that a test can lose, delay, repeat or cut
-whatever it wants between any two of them. A node's effects are carried out strictly in order: whatever is sent
-after a `Persist` leaves after it is durable, as the shell promises.
+It performs one effect or message at a time, so a test can drop, delay or duplicate messages, or crash a node,
+between any two steps. A node's effects run strictly in order: a message that follows a `Persist` is sent only
+after the write is durable, as in the real node.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def key(name: str, kind: str = "note") -> Key:
 
 
 def accept(record: Record) -> None:
-    """Validates nothing, but that a body saying `invalid` is."""
+    """Accept every record except one whose body is `invalid`."""
     if record.body == b"invalid":
         raise ValueError("the body says so")
 
@@ -66,7 +66,7 @@ def forge(
     group: GroupId = GROUP,
     topic: str = TOPIC,
 ) -> Record:
-    """A signed record with whatever content, honest or not."""
+    """Return a validly signed record with arbitrary content."""
     by = secret(author)
     log_id = LogId(log or log_of(author))
     entries = tuple(Seen(LogId(one), upto) for one, upto in sorted((seen or {}).items()))
@@ -77,12 +77,12 @@ def forge(
 
 
 def log_of(author: int, nth: int = 0) -> bytes:
-    """The id of a log that forged records of that author stand in."""
+    """Return the id of the `nth` log that forged records of this author use."""
     return digest(b"log %d %d" % (author, nth))[:16]
 
 
 def name_of(record: Record) -> bytes:
-    """The name of the record's log."""
+    """Return the name of the record's log."""
     return log_name(record.log)
 
 
@@ -93,7 +93,7 @@ def make_book(
     retention: Retention | None = None,
     quota: Quota = UNBOUNDED,
 ) -> RecordBook:
-    """A book that may be written to, on an outbox of its own. Every start has other randomness, as in life."""
+    """Return a writable record set with its own outbox. Its random seed varies with the stored state."""
     identity = Identity(GROUP, secret(number))
     rng = Random(f"{number} {len(durable.cells) if durable else 0}")
     book = RecordBook(identity, config or RecordConfig(), rng, Outbox(1), durable or Durable({}, {}))
@@ -103,19 +103,19 @@ def make_book(
 
 
 def persist(book: RecordBook, durable: Durable) -> None:
-    """Carry out what the book asked its disk for."""
+    """Apply the record set's pending `Persist` effects to `durable`."""
     for effect in book._outbox.drain():
         if isinstance(effect, Persist):
             durable.apply(effect.writes)
 
 
 def contents(book: RecordBook, topic: str = TOPIC) -> list[tuple[bytes, int, Key, bytes]]:
-    """All that a book holds, in a form that tests compare and print."""
+    """Return all records of a topic as (log id, number, key, body), for comparing and printing."""
     return [(record.log.id, record.number, record.key, record.body) for record in book.all_records(topic)]
 
 
 class Box:
-    """One node of the laboratory."""
+    """One node of the harness."""
 
     def __init__(self, lab: Lab, number: int, durable: Durable, start_number: int) -> None:
         self.lab = lab
@@ -143,7 +143,7 @@ class Box:
         )
         self.heard = table((self.sessions, self.multicast, self.writes))
         self.concluded: list[tuple[int, int]] = []
-        """The writes that are durable on enough nodes: their requests, and the copies."""
+        """The writes that are durable on enough nodes, as (request, number of copies)."""
         self.ended: list[SessionEnded] = []
         self.notices: list[str] = []
         self.spread_to_me: list[Message] = []
@@ -151,11 +151,11 @@ class Box:
         self.take_up()
 
     def write(self, name: str, body: bytes = b"", kind: str = "note", request: int | None = None) -> None:
-        """Write one record and tell the other nodes of the laboratory."""
+        """Write one record and gossip it to the other nodes."""
         self.write_all([(key(name, kind), body)], request)
 
     def write_all(self, items: Sequence[tuple[Key, bytes]], request: int | None = None) -> None:
-        """Write them at once."""
+        """Write several records in one batch."""
         then = None if request is None else lambda copies: self.concluded.append((request, copies))
         self.writes.submit(TOPIC, items, self.lab.now, then)
         self.take_up()
@@ -171,7 +171,7 @@ class Box:
         self.tell(timer, timer, 0.0)
 
     def tell(self, what: Message | Timer, *about: object) -> None:
-        """Whoever hears it is told, as a node does."""
+        """Dispatch a message or timer to its handler, as the core does."""
         (hear,) = self.heard[type(what)]
         for one in hear(*about, self.lab.now) or ():
             if isinstance(one, CarriedHere):
@@ -182,11 +182,11 @@ class Box:
         self.take_up()
 
     def take_up(self) -> None:
-        """Queue what was put into the outbox."""
+        """Move the effects from the outbox to the queue."""
         self.queue += self.outbox.drain()
 
     def stored(self, persist_id: int) -> None:
-        """What was asked to be written is on the disk."""
+        """Report that a `Persist` effect has completed."""
         outcome = Persisted(persist_id)
         asker = self.outbox.asker(outcome)
         if asker is not None:
@@ -194,7 +194,7 @@ class Box:
         self.take_up()
 
     def perform(self) -> Effect:
-        """Carry out the first effect of the queue."""
+        """Perform the first queued effect, and return it."""
         effect = self.queue.pop(0)
         match effect:
             case Persist(id=persist_id, writes=writes):
@@ -214,7 +214,7 @@ class Box:
 
 
 class Lab:
-    """Some nodes. `lose` decides which messages are lost; with `retention` the topic is a stream."""
+    """A group of nodes. `lose` selects messages to drop. With `retention`, the topic is a stream."""
 
     def __init__(
         self,
@@ -236,7 +236,7 @@ class Lab:
         self.wire: list[tuple[Box, Box, bytes]] = []
         self.timers: list[tuple[float, Box, Timer]] = []
         self.ever: dict[bytes, Record] = {}
-        """Every record that ever was on a disk."""
+        """Every record that was ever on a disk, by digest."""
         self.lose: Callable[[Box, Box, Message], bool] = lambda sender, receiver, message: False
         self.boxes = [Box(self, number, Durable({}, {}), 1) for number in range(size)]
         if opened:
@@ -250,7 +250,7 @@ class Lab:
                 self.ever[record.digest] = record
 
     def forget_lost(self) -> None:
-        """A disk was lost: what is on no disk any more never was."""
+        """After a disk loss, forget the records that are no longer on any disk."""
         self.ever = {}
         for box in self.boxes:
             self.note([StoreRecord(topic, slot, one) for (topic, slot), one in box.durable.records.items()])
@@ -264,7 +264,7 @@ class Lab:
             self.wire.append((sender, receiver, self.codec.encode(message)))
 
     def deliver(self, place: int = 0) -> tuple[Box, Box, Message]:
-        """Hand over the message at that place of the wire. Messages to a node's former life are lost."""
+        """Deliver the in-flight message at index `place`, and return (sender, receiver, message)."""
         sender, receiver, frame = self.wire.pop(place)
         message = self.codec.decode(frame)
         receiver = self.boxes[receiver.number]
@@ -277,14 +277,14 @@ class Lab:
                 box.perform()
 
     def run(self) -> None:
-        """Until nothing is under way; timers do not count."""
+        """Perform effects and deliver messages until none are left. Timers do not fire."""
         self.perform_all()
         while self.wire:
             self.deliver()
             self.perform_all()
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass; timers become due in order."""
+        """Advance the clock, firing timers in order."""
         until = self.now.boot_s + seconds
         while True:
             due = sorted((one for one in self.timers if one[0] <= until), key=lambda one: one[0])
@@ -299,7 +299,7 @@ class Lab:
         self.now = self.now.later(until - self.now.boot_s)
 
     def restart(self, box: Box, durable: Durable | None = None, *, opened: bool = True) -> Box:
-        """The node's process ends between two effects and starts again from its disk (or another one)."""
+        """Crash a node between two effects, and restart it from its own disk or from `durable`."""
         fresh = Box(self, box.number, durable or box.durable, box.start_number + 1)
         self.boxes[box.number] = fresh
         self.wire = [one for one in self.wire if box not in one[:2]]
@@ -308,12 +308,12 @@ class Lab:
         return fresh
 
     def meet(self, one: Box, other: Box) -> None:
-        """One undisturbed session."""
+        """Run one anti-entropy session without faults."""
         one.open(other)
         self.run()
 
     def meet_all(self) -> None:
-        """Sessions until everybody has met everybody twice."""
+        """Run anti-entropy between all ordered pairs of nodes, twice."""
         for _ in range(2):
             for one in self.boxes:
                 for other in self.boxes:
@@ -328,13 +328,13 @@ class Lab:
 
 
 def tamper(record: Record, **changes: Any) -> SignedRecord:
-    """The record with another content under the old signature."""
+    """Return the record with changed content and its original signature."""
     content = msgspec.structs.replace(record.content, **changes)
     return SignedRecord(msgspec.msgpack.encode(content), record.signed.signature)
 
 
 def twin(records: Sequence[Record], retention: Retention | None = None) -> dict[bytes, Record]:
-    """What must be held of a set of records, straight from the definition: the naive twin of the book."""
+    """Return the records that a node must retain: a naive reference model of the record set."""
     if retention is not None:
         return newest(records, retention.records_max)
 
@@ -357,7 +357,7 @@ def twin(records: Sequence[Record], retention: Retention | None = None) -> dict[
 
 
 def newest(records: Sequence[Record], records_max: int) -> dict[bytes, Record]:
-    """What must be held of a set of records of a stream, straight from the definition."""
+    """Return the records of a stream that a node must retain, computed directly from the definition."""
     kept: dict[bytes, Record] = {}
     for record in records:
         of_log = [other for other in records if other.log == record.log]

@@ -1,7 +1,7 @@
-"""A registry on the loopback that stands in for docker.io, with images of Debian's packages under the official names.
+"""A loopback registry that stands in for docker.io, with Debian-based images under the official names.
 
-Their entry points do what the official ones do: start as root, give the data's folder to a user of their own, become that user, and set
-the database up from their variables if it is not there yet.
+Like the official ones, their entry points start as root, chown the data directory to a dedicated user, switch
+to that user, and initialize the database from environment variables if it does not exist.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
 
 @functools.cache
 def manifest(name: str) -> bytes:
-    """Of that image, whatever its tag; made at the first call."""
+    """Return the manifest of the named image for any tag, building the image on first use."""
     parts, settings = _parts(name)
     layers = [_described(part, "layer.v1.tar") for part in parts]
     about = {
@@ -169,7 +169,7 @@ def manifest(name: str) -> bytes:
 
 
 class _Pulling(BaseHTTPRequestHandler):
-    """As much of the OCI distribution specification as that takes."""
+    """The subset of the OCI distribution specification that pulling an image needs."""
 
     def handle(self) -> None:
         if self.rfile.peek(1)[:1] == b"G":  # Engines try TLS first.
@@ -191,12 +191,12 @@ class _Pulling(BaseHTTPRequestHandler):
             shutil.copyfileobj(file, self.wfile)
 
     def log_message(self, *_: object) -> None:
-        """Quiet."""
+        """Suppress request logging."""
 
 
 @contextmanager
 def registry(folder: Path) -> Iterator[dict[str, str]]:
-    """While it serves: the variables with which Podman takes it for docker.io."""
+    """Run the registry, and yield the environment variables that make Podman use it for docker.io."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Pulling) as server:
         path = folder / "registries.conf"
         path.write_text(

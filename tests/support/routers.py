@@ -1,8 +1,8 @@
-"""What a home's router says when it is asked for a port: PCP, NAT-PMP and UPnP, as far as the tests need them.
+"""A fake home router that implements as much of PCP, NAT-PMP and UPnP as the tests need.
 
-As a program, in a router's namespace, it opens the ports for real: `routers.py IPTABLES INSIDE OUTSIDE WORD…`. The words
-are the protocols that it speaks (`PCP6`: for IPv6), and `shy` if it tells its address but opens nothing.
-Real ones refuse the addresses that tests use.
+Run as a program in a router's namespace, it really opens ports: `routers.py IPTABLES INSIDE OUTSIDE WORD...`.
+The words name the supported protocols (`PCP6` is PCP for IPv6). With `shy`, it reports its address but
+refuses all mappings. Real implementations reject the addresses that tests use.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ DESCRIPTION = (
 
 
 class Router:
-    """`ports` has where each opened (protocol, port) leads; `forward` is told of each change."""
+    """A port mapping server.
+
+    `ports` maps (protocol, port) to its target; `forward` is called on each change.
+    """
 
     def __init__(self, inside: str, outside: str, words: Collection[str]) -> None:
         self.inside, self.outside, self.words = inside, outside, words
@@ -42,7 +45,7 @@ class Router:
             door.server_close()
 
     def listen(self, ip: str, port: int) -> socket.socket:
-        """Answer packets there."""
+        """Serve UDP requests on this address, and return the socket."""
         router = self
 
         class Door(UDPServer):
@@ -144,7 +147,7 @@ def main(iptables: str, inside: str, outside: str, *words: str) -> None:
         router.listen("fe80::1%lan0", 5351)
     group = socket.inet_aton("239.255.255.250") + socket.inet_aton(inside)
     router.listen("0.0.0.0", 1900).setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
-    # One line now, and one for each line that comes: how often it was asked.
+    # Print the request count once now, and again for each input line.
     print(router.heard, flush=True)
     for _ in sys.stdin:
         print(router.heard, flush=True)

@@ -1,4 +1,7 @@
-"""Services to try environments with, for the suite of environments' authors: each answers `/`, and 404 to what is not there."""
+"""Sample services for the environment conformance suite.
+
+Each serves `/` and returns 404 for a missing path.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import oci
 
 from colla.environments.conformance import Sample
 
-# Answers with its variables, or with 404 when they say "nothing" anywhere (the path that the suite asks for).
+# Responds with its environment variables, or with 404 if they contain "nothing" (the suite's missing path).
 WAT = """
 (module
  (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
@@ -45,7 +48,7 @@ def wasm_sample(base: Path) -> Sample:
 
 
 def container_sample(base: Path) -> Sample:
-    # Ends by SIGTERM, which the first process of a container does only when it says so.
+    # A container's first process only exits on SIGTERM if it installs a handler.
     script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 127.0.0.1:8080 -h /www & wait"
     image = oci.image(["/bin/sh", "-c", script], {"www/index.html": b"here"})
     return Sample(oci.write_folder(base.parent / f"{base.name}-sample", image))

@@ -1,4 +1,4 @@
-"""Real seats on real files without a node: streams in memory, a follower that says what it is told, and the least of a core."""
+"""Real volume replicas on real files, with in-memory streams, a scripted sidecar and a minimal fake core."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _numbers = itertools.count(1)
 
 
 def applied(tree: Tree, batch: Iterable[Change]) -> Tree:
-    """What changes mean, said naively."""
+    """Return the tree that results from applying `batch`: a naive reference model."""
     tree = dict(tree)
     for change in batch:
         entry, data = tree.get(change.path, (None, b""))
@@ -56,7 +56,11 @@ def file(path: bytes, data: bytes) -> list[Change]:
 
 
 class Home:
-    """One computer. `on_write` sees what it sends on streams that it has opened, and to whom; `enough` seats confirm."""
+    """The volume storage of one node.
+
+    `on_write` observes the target and the data of each write on outgoing streams. A write is committed once
+    `quorum_size` volume replicas have it.
+    """
 
     def __init__(self, folder: Path, homes: dict[NodeId, Home]) -> None:
         self.folder, self.homes = folder, homes
@@ -109,14 +113,14 @@ class Home:
         return [event for event in self.events if isinstance(event, kind)]
 
     async def do(self, effect: Any, *more: object) -> Any:
-        """The outcome of that effect."""
+        """Perform an effect and return the event that reports its outcome."""
         self.data.perform(effect(SERVICE, number := next(_numbers), *more))
         return (
             await eventually(lambda: [one for one in self.told(SeatStood | SeatFailed) if one.id == number])
         )[0]
 
     async def hold(self, *fed: Home) -> None:
-        """Take the pen."""
+        """Become primary with a new ballot, and replicate to `standbys`."""
         stood = await self.do(HoldPen, PenBallot(0, next(_numbers), self.node), ())
         self.kept = {self.node: stood.contents.position}
         self._confirm()
@@ -136,7 +140,7 @@ class Home:
             return applied({}, [change async for change in snapshot.changes()])
 
     async def launch(self) -> Follower:
-        """A program whose folders are empty, and are laid."""
+        """Start a fake sidecar with empty directories, and materialize the volume into it."""
         follower = Follower(self)
         await follower.accept(changes.Hello(laid=False), changes.Listed())
         while not isinstance(message := await follower.line.hear(), changes.Go):
@@ -146,7 +150,7 @@ class Home:
 
 
 class Follower:
-    """Played by the test."""
+    """A capture sidecar that the test controls."""
 
     def __init__(self, home: Home) -> None:
         self.home, self.replica, self.fresh = home, ReplicaId(next(_numbers).to_bytes(16)), False
@@ -171,7 +175,7 @@ class Follower:
         await self.say(*greeting)
 
     async def again(self) -> changes.Inventory:
-        """Take the next connection; what the node says that it has."""
+        """Accept the next connection, and return the inventory that the node sends."""
         await self.accept(changes.Hello(laid=True))
         inventory = changes.Inventory()
         while not inventory.take(await self.line.hear()):
@@ -183,7 +187,7 @@ class Follower:
             await self.line.say(changes.encode(message))
 
     async def answer(self, *batch: Change) -> asyncio.Future[None]:
-        """Commit that; the answer that waits for it."""
+        """Send a batch of changes, and return a future that completes when a response may be released."""
         held = asyncio.ensure_future(self.home.data.confirmed(SERVICE, self.replica))
         mark = await self.line.hear()
         self.tree = applied(self.tree, batch)
@@ -195,7 +199,7 @@ class Follower:
 
 
 class Nobody:
-    """The programs of a real follower where the test itself writes, and not while it waits for a cut."""
+    """A freezer that does nothing, for tests that write the files themselves and never during a flush."""
 
     def pids(self) -> list[int]:
         return []
@@ -212,7 +216,7 @@ class Nobody:
 
 @asynccontextmanager
 async def really_followed(home: Home) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
-    """A folder that the real follower has laid and follows, and what waits until all in it is confirmed."""
+    """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
     root, replica = await home.data.live_folder(SERVICE), ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:

@@ -1,4 +1,4 @@
-"""Objects for tests without a file of their own."""
+"""Stores byte strings as objects, for tests that have no source file."""
 
 from __future__ import annotations
 

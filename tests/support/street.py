@@ -1,6 +1,7 @@
-"""Real computers that run containers, each as a user of its own with other ids and its own Podman, in one home network.
+"""Real nodes on one LAN that run containers, each as a separate user with its own id range and Podman.
 
-It needs root, and changes nothing of this computer: its users exist only in a mount namespace, its addresses only in a network namespace.
+It needs root but does not change the machine: the users exist only in a mount namespace, and the addresses
+only in a network namespace.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ WITH_USERS = 'for name in passwd subuid subgid; do mount --bind "$0/$name" /etc/
 
 
 def problem() -> str:
-    """Why there can be none here; empty when there can."""
+    """Return the reason why the cluster cannot run on this machine, or "" if it can."""
     return (
         oci.problem()
         or debian_layers.problem()
@@ -44,7 +45,7 @@ def problem() -> str:
 
 
 class Home(Computer):
-    """The computer of `user`. `first_id` + N is who user N of a container is there."""
+    """A node that runs as `user`. User N of a container has the host uid `first_id` + N."""
 
     def __init__(self, base: Path, name: str, user: int) -> None:
         super().__init__(base, name)
@@ -65,7 +66,7 @@ class Home(Computer):
         self.prefix += ["env", *(f"{name}={text}" for name, text in told.items())]
 
     def marked(self) -> list[psutil.Process]:
-        """With its containers, which are nobody's children."""
+        """Return the node's processes, including its containers, which are not its descendants."""
         found = super().marked()
         for process in psutil.process_iter(["cmdline"]):
             if any(word.startswith(f"{self.own}/") for word in process.info["cmdline"] or ()):
@@ -74,19 +75,19 @@ class Home(Computer):
         return found
 
     def clear(self) -> None:
-        """Leave nothing of it."""
+        """Kill the node, and remove its containers and mounts."""
         self.unplug()
         if not self.user:
             for report in self.home.rglob(REPORT):
                 shutil.rmtree(in_memory(report.parent.name), ignore_errors=True)
-            for _ in range(2):  # At first it only finds that they died unseen.
+            for _ in range(2):  # The first run only notices that the containers have died.
                 subprocess.run([*self.prefix, "podman", "rm", "-af", "-t0"], capture_output=True)
             for mount in reversed(psutil.disk_partitions(all=True)):
                 if mount.mountpoint.startswith(f"{self.own}/"):
                     subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
 
     def unplug(self) -> float:
-        """What is frozen at that moment dies only when it is thawed."""
+        """Kill all processes, and thaw the frozen ones, which cannot die while they are frozen."""
         for process in self.marked():
             with suppress(psutil.Error):
                 process.kill()
@@ -96,14 +97,14 @@ class Home(Computer):
         return super().unplug()
 
     def socket(self, kind: int = socket.SOCK_STREAM) -> socket.socket:
-        """One of its user's."""
+        """Return a non-blocking socket that the node's user owns."""
         made = socket.socket(type=kind)
         os.fchown(made.fileno(), self.user, self.user)
         made.setblocking(False)
         return made
 
     def browser(self) -> aiohttp.ClientSession:
-        """Its user's."""
+        """Return an HTTP client whose sockets the node's user owns."""
         connector = aiohttp.TCPConnector(resolver=_Localhost(), socket_factory=lambda _: self.socket())
         return aiohttp.ClientSession(connector=connector)
 
@@ -118,13 +119,13 @@ class _Localhost(aiohttp.ThreadedResolver):
 
 
 class Street:
-    """The computers, whose terminals reach the registry."""
+    """The nodes, and the environment variables that direct their commands to the test registry."""
 
     def __init__(self, homes: list[Home], variables: dict[str, str]) -> None:
         self.homes, self._variables = homes, variables
 
     async def colla(self, at: Home, *words: str) -> str:
-        """What the command prints; it must succeed."""
+        """Run a `colla` command on node `at`, assert that it succeeds, and return its output."""
         variables = os.environ | self._variables | {"COLLA_HOME": str(at.home)}
         running = await asyncio.create_subprocess_exec(
             *at.prefix,
@@ -143,7 +144,7 @@ class Street:
 
 @contextmanager
 def _home_network() -> Iterator[None]:
-    """For this thread, and what it starts."""
+    """Move this thread, and the processes that it starts, into a private network namespace."""
     with Path("/proc/thread-self/ns/net").open("rb") as before:
         system_call("unshare", NAMESPACES["net"])
         try:
@@ -157,7 +158,7 @@ def _home_network() -> Iterator[None]:
 
 @asynccontextmanager
 async def street_of(*users: int) -> AsyncIterator[Street]:
-    """One member's computers, running as these users, that see each other. A failure shows the ends of their logs."""
+    """Start one node per uid in `users`, all of one member. A failure prints the ends of their logs."""
     async with AsyncExitStack() as stack:
         nobody = stack.enter_context(ordinary_user())
         stack.enter_context(_home_network())

@@ -1,8 +1,9 @@
-"""A catalogue's Compose files held against the containers that colla makes of them.
+"""Compares the Compose files of an app catalog with the containers that colla creates from them.
 
-Every image is one stub, and so is every program that a file names: as a container's first process it listens, and dials the neighbours
-that its variables name; as a health check it says what it was called with. What a file means is worked out here a second time, without
-a line of colla's reader. A key that this does not know is a difference.
+One stub replaces every image and every program that a file names. As a container's first process, it listens
+and connects to the neighbors that its variables name. As a health check, it records its arguments. The
+meaning of each file is computed independently of colla's Compose parser. An unknown key counts as a
+difference.
 """
 
 from __future__ import annotations
@@ -58,15 +59,15 @@ $B sleep 9999 & wait
 """
 ANSWER = "4242"
 LEFT_OUT = {"labels", "logging"}
-"""Of which `deploy` says that they change nothing."""
+"""Keys that `colla deploy` reports as having no effect."""
 BY_BEHAVIOUR = {"container_name", "networks", "expose", "volumes_from", "cap_drop", "platform", "depends_on"}
-"""Seen by dialling, by the order of starts, or with another key."""
+"""Keys that are verified through connections, the start order, or together with another key."""
 INNERMOST = re.compile(r"\$\{(\w+)(?::?([-?])([^$}]*))?\}|\$([A-Za-z_]\w*)")
 Table = dict[str, Any]
 
 
 def files() -> dict[str, Table]:
-    """The services of each template, by the name that it has on the shelf."""
+    """Return the Compose services of each template, by its name in the app catalog."""
     return {
         re.sub("[^a-z0-9]+", "-", name.lower()): yaml.load(
             base64.b64decode(entry["compose"]), yaml.CSafeLoader
@@ -98,7 +99,7 @@ def check_of(service: Table) -> list[str]:
 
 
 def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
-    """With the stub under each name by which one of them starts anything."""
+    """Return an image with the stub installed at every path that any template executes."""
     paths = {"/bin/sh", "/bin/bash", "/usr/bin/env"}
     for service in (one for services in templates.values() for one in services.values()):
         start = (
@@ -132,7 +133,7 @@ def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
 
 
 class Meaning:
-    """What a file says, given the secrets. An address is §, since a file leaves it open."""
+    """A reference model of a Compose file with its secrets. `§` stands for the app's own address."""
 
     def __init__(self, services: Table, secrets: dict[str, str]) -> None:
         self.secrets, self.shared = secrets, dict[str, str]()
@@ -184,7 +185,9 @@ class Meaning:
         return (use[3] or (ANSWER if use[2] == "?" else "")) if use[2] else self.shared.get(name, "")
 
     def dials(self, name: str) -> dict[str, str]:
-        """`HOST:PORT` and who has to answer there: whom its variables or its command name, and whom it depends on."""
+        """Return `HOST:PORT` -> expected service, for each neighbor in its variables, command or
+        dependencies.
+        """
         service, found = self.services[name], {}
         told = " ".join(
             [*service["environment"].values(), *words(service.get("command")), *service.get("depends_on", ())]
@@ -222,7 +225,7 @@ class Meaning:
         }
 
     def orders(self, name: str, hint: int) -> str:
-        """For its stub."""
+        """Return the arguments for the stub of this service."""
         service = self.services[name]
         ports = {
             at.split(":")[1]
@@ -257,7 +260,7 @@ class Meaning:
 
 
 def amount(said: Any) -> float:
-    """Of seconds."""
+    """Parse a Compose duration such as `1m30s` into seconds."""
     return sum(
         float(n) * {"h": 3600, "m": 60, "s": 1, "ms": 0.001}[unit]
         for n, unit in re.findall(r"([\d.]+)(ms|h|m|s)", said)
@@ -267,7 +270,7 @@ def amount(said: Any) -> float:
 def compared(
     meaning: Meaning, name: str, about: Table, said: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
-    """Each key with what the file wants and what there is."""
+    """Yield (key, expected, actual) for each setting of one container."""
     service, config, host = meaning.services[name], about["Config"], about["HostConfig"]
     process = json.loads(Path(about["OCIConfigPath"]).read_bytes())
     own = re.compile(r"STUB|COLLA_.*|PATH|HOME|HOSTNAME|TERM|container")
@@ -323,7 +326,7 @@ def compared(
 def of_the_runner(
     meaning: Meaning, name: str, about: Table, said: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
-    """The engine knows nothing of ports, restarts and the times of checks: for those it is what the runner was told."""
+    """Compare ports, restart policy and health check times, which the pod runner handles, not the engine."""
     service, (program,) = meaning.services[name], (one for one in said.programs if one.name == name)
     ways = {(one.number, one.protocol == "udp") for one in said.ports if one.program == name}
     yield "ports", set(), meaning.ports(name) - ways
@@ -357,7 +360,7 @@ def checked(about: Table) -> Path:
 def between(
     meaning: Meaning, engines: dict[str, Table], said: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
-    """Who shares which volume, what the files hold, who started after whom."""
+    """Compare shared volumes, file contents and start order across containers."""
     places: dict[str, str] = {}
     contents = {
         one["source"]: one["content"]
@@ -398,7 +401,7 @@ def between(
 async def differences(
     bench: Bench, app: App, services: Table, image: dict[str, bytes], patience_s: float | None = None
 ) -> list[str]:
-    """Install the app with the stub for its images, and say what is not as `services` has it."""
+    """Install the app with stub images, and return each way in which it differs from `services`."""
     with unpacked(app, Said(env={one.name: ANSWER for one in app.questions if one.required})) as (
         path,
         known,
@@ -414,7 +417,7 @@ async def differences(
         ordered = [
             replace(one, env=one.env | {"STUB": meaning.orders(one.name, app.port)}) for one in said.programs
         ]
-        # Following the volumes is tried elsewhere, and would need a node.
+        # Change capture is tested elsewhere, and would need a node.
         running = replace(said, programs=tuple(ordered), keeps=None)
         spec = replace(
             bench.spec_of({}), specification=running, artifact=str(plan.path), secrets=project.secrets

@@ -1,4 +1,4 @@
-"""For tests of one mechanism among whole nodes: simulated groups that exist at once, and ears for what their nodes do."""
+"""Ready-made simulated groups and an effect recorder, for testing one mechanism among complete nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def together(
     config: Config = PRODUCT,
     settle_s: float = 5.0,
 ) -> SimGroup:
-    """A group whose computers were all switched on at once, so long ago."""
+    """Return a simulated group whose nodes all started at once and have run for `settle_s` seconds."""
     group = SimGroup(seed, election, config, gives, line)
     gather(group, count)
     group.restart(*group.computers)
@@ -37,12 +37,12 @@ def together(
 
 
 def hear(computer: Computer, peer: NodeId, message: Message) -> None:
-    """The node hears that from the peer, whether the peer said it or not."""
+    """Deliver a message to a node as if `peer` had sent it."""
     computer.post(MessageReceived(peer, message))
 
 
 class Ears(Observer):
-    """All effects of all nodes from now on, with the computer's name."""
+    """Records all further effects of all nodes, each with the node's name."""
 
     def __init__(self, group: SimGroup) -> None:
         self.effects: list[tuple[str, Effect]] = []
@@ -52,9 +52,9 @@ class Ears(Observer):
         self.effects.append((computer.name, effect))
 
     def of(self, kind: type[E]) -> list[tuple[str, E]]:
-        """The effects of one kind."""
+        """Return the recorded effects of one type, as (node name, effect)."""
         return [(name, effect) for name, effect in self.effects if isinstance(effect, kind)]
 
     def sent(self, *kinds: type[M]) -> list[tuple[str, NodeId, M]]:
-        """Who sent whom a message of these kinds."""
+        """Return the sent messages of these types, as (sender name, receiver, message)."""
         return [(name, one.to, one.message) for name, one in self.of(Send) if isinstance(one.message, kinds)]

@@ -1,7 +1,7 @@
-"""An event loop whose time passes only while there is nothing to do: nothing is late on a busy computer, no pause takes long.
+"""An event loop with virtual time, which jumps to the next timer whenever the loop is idle.
 
-For code that reads the clock of its loop alone, and speaks through sockets with what runs in the same loop. What a
-thread has to do takes real time.
+It suits code that only reads its loop's clock and whose socket peers run in the same loop. Work in executor
+threads takes real time.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import time
 from typing import Any
 
 ARRIVAL_S = 0.0005
-"""What was written to a socket is there by then."""
+"""The real time to wait for data that was just written to a socket."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """Begins at second 0."""
+    """An event loop whose virtual clock starts at 0 seconds."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -42,7 +42,7 @@ class _Selector(selectors.DefaultSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Take what is there; else let the time until the next timer pass at once."""
+        """Return the ready events, or advance the clock to the next timer if there are none."""
         if timeout is None or self._loop.threads:
             began_s = time.monotonic()
             found = super().select(timeout)
@@ -55,5 +55,5 @@ class _Selector(selectors.DefaultSelector):
 
 
 def now_s() -> float:
-    """The time of the running loop."""
+    """Return the current time of the running loop."""
     return asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""Small wheels of one's own, so that packages are resolved and installed without any index."""
+"""Builds small wheels, so that tests can resolve and install packages without an index."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def make_wheel(folder: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = "") -> Path:
-    """A wheel with these files in `folder`; `needs` names another package."""
+    """Write a wheel with these files into a directory and return its path. `needs` names one dependency."""
     about = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
     content = files | {

@@ -1,20 +1,17 @@
-"""Conversations between nodes, as text: what happens, and every effect that follows, in order.
+"""Golden transcripts of record replication: each command, followed by all of its effects in order.
 
-A transcript is a `*.txt` file beside this one. Lines that begin with `#` explain; lines that begin with `>` are
-carried out, one after another, in the laboratory of records; below each stands what came of it. When the
-behaviour is meant to change, write the transcripts anew and read the difference:
+A transcript is a `*.txt` file in this directory. Lines that start with `#` are comments. Lines that start
+with `>` are commands for `records_lab`, and the lines below each are its results. After an intended change,
+regenerate the transcripts with `UPDATE_TRANSCRIPTS=1 pytest tests/transcripts` and review the diff.
 
-    UPDATE_TRANSCRIPTS=1 pytest tests/transcripts
-
-The commands:
-
-    > nodes 3 [key=value …]        nodes a, b, c that may write; the rest overrides bounds of `RecordConfig`
-    > a writes KEY BODY            and tells all others;  `a eliminates KEY`
-    > a opens b                    a session
-    > deliver [N] | deliver all    the first messages under way arrive;  `lose [N]`: they never do
-    > time SECONDS                 passes; timers become due
-    > a keeps its disk             a copy, for later;  `a restarts [from the kept disk]`
-    > show                         what everybody holds
+Commands:
+- `nodes 3 [key=value ...]` creates nodes a, b and c, with overrides for `RecordConfig`.
+- `a writes KEY BODY` and `a eliminates KEY` write a record or a tombstone and gossip it.
+- `a opens b` starts an anti-entropy session.
+- `deliver [N]` and `deliver all` deliver in-flight messages. `lose [N]` drops them.
+- `time SECONDS` advances the clock and fires timers.
+- `a keeps its disk` saves a copy of the disk. `a restarts [from the kept disk]` restarts the node.
+- `show` lists the records of every node.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ TRANSCRIPTS = sorted(path.name for path in HERE.glob("*.txt"))
 
 
 class Names:
-    """Short names for what is random or a hash, given in the order of appearance."""
+    """Assigns short names to random ids and hashes, in order of first appearance."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[str, object], str] = {}
@@ -66,7 +63,7 @@ class Names:
 
 
 class Transcript:
-    """Carries out commands and says what came of them."""
+    """Executes transcript commands and renders their results."""
 
     def __init__(self, lab: ModuleType) -> None:
         self._lab = lab
@@ -142,7 +139,7 @@ class Transcript:
         group.now = group.now.later(until - group.now.boot_s)
 
     def _perform(self) -> None:
-        """Carry out all effects, in order, and tell them and the conclusions."""
+        """Perform all queued effects in order, and render them and the resulting outcomes."""
         for box in self._group.boxes:
             name = self._who(box.id)
             while box.queue:
@@ -168,7 +165,7 @@ class Transcript:
                 ahead = ", ahead" if record.number > frontiers[log_name(record.log)] else ""
                 self._said.append(f"    {self._record(record)}: {rank}{ahead}")
 
-    # Texts.
+    # Rendering.
 
     def _log(self, record: Record) -> str:
         node = self._who(record.log.node)
@@ -272,7 +269,7 @@ class Transcript:
 
 
 def play(lab: ModuleType, text: str) -> str:
-    """The transcript as it would be written now."""
+    """Execute the commands in `text`, and return the transcript that they produce now."""
     transcript = Transcript(lab)
     lines: list[str] = []
     for line in text.splitlines():

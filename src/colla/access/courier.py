@@ -1,15 +1,20 @@
-"""Carries a request to whichever replica answers first and whole: retries, hedges, asks the group again.
+"""The upstream client, which sends a request to a service's replicas with retries and hedging.
 
-In this order: what is remembered about replicas, their idle connections, one attempt with one replica, and the trip of one request
-through as many attempts as it needs. What is remembered is soft and bounded: losing it costs at most one hedging delay. Invariants:
+The module has four parts: load balancing with passive health checks, a connection pool, a single attempt, and
+the retry loop for one request. All of its state is a bounded cache, and losing it costs at most one hedging
+delay.
 
-- A request that is not replayable is given to a second replica only when the first saw no byte of it.
-- A replayable request has at most `IN_FLIGHT_MAX` attempts at once and `ATTEMPTS_MAX` in all; the first answer that is whole, or has
-  to be streamed, wins; all others are aborted.
-- When `Patience.total_s` is over, no further replica is tried unless one has accepted the request: then a slow program is given
-  `Patience.answer_s`, while its node is still known to be there, and new replicas may overtake it.
-- All that is for files. Replicas of a program remember: a visitor stays with one for as long as it is located and takes connections, no
-  request is with two at once, and where there is none a request waits `Patience.successor_s` for the next (`_Stay`).
+Invariants:
+- A request that is not replayable goes to a second replica only if the first one received no byte of it.
+- A replayable request has at most `IN_FLIGHT_MAX` concurrent attempts and `ATTEMPTS_MAX` in total. The first
+  response that is complete, or that must be streamed, wins. All other attempts are aborted.
+- After `UpstreamTimeouts.total_s`, no further replica is tried unless one has accepted the request. A slow
+  replica then gets `UpstreamTimeouts.response_s` while its node is still online, and new replicas may
+  overtake it.
+- Hedging applies only to static sites. Replicas that run programs hold state in memory, so they get sticky
+  sessions (`_StickyRequest`). A client stays with its replica while that replica is listed and accepts
+  connections, and no request is at two replicas at once. If there is no replica, the request waits
+  `UpstreamTimeouts.failover_s` for a replacement.
 """
 
 from __future__ import annotations
@@ -44,19 +49,22 @@ VISITORS_MAX = 8192
 PENALTY_FIRST_S = 1.0
 PENALTY_MAX_S = 20.0
 TRIAL_S = 0.5
-"""While one request tries a replica again, the others go on avoiding it for this long."""
+"""While one request probes a penalized replica, other requests keep avoiding it for this long."""
 NEAR_RATIO = 1.25
 NEAR_SLACK_S = 0.002
-"""Replicas within this ratio or slack of the nearest count as equally near."""
+"""Replicas whose round-trip time is within this ratio or margin of the lowest count as equally near."""
 
 HEDGE_MIN_S = 0.3
 HEDGE_MAX_S = 1.0
-"""So that a second replica can still answer within the two seconds that a request may take."""
+"""The longest hedging delay. It leaves a second replica time to respond within the 2 s request timeout."""
 HEDGE_OF_P95 = 3.0
 HEDGES_PER_ANSWER = 0.2
 HEDGES_KEPT_MAX = 128
-"""Hedges are paid from a purse that answers fill. Where everything is slow it is soon empty, so that hedging, meant for
-the few that hang, cannot multiply the load that made everything slow."""
+"""The size of the hedging budget, which responses refill.
+
+When everything is slow, the budget soon runs out, so hedging cannot multiply the load that caused the
+slowness.
+"""
 DURATIONS_KEPT = 128
 DURATIONS_PER_UPDATE = 16
 
@@ -70,7 +78,7 @@ class _Failure:
 
 
 class _Pace:
-    """How long a service takes to answer: its latest durations, and the delay that follows from them."""
+    """A service's recent response times, and the hedging delay derived from them."""
 
     __slots__ = ("durations", "hedge_s", "since_update")
 
@@ -81,10 +89,11 @@ class _Pace:
 
 
 class HealthMemory:
-    """Chooses the order in which replicas are asked. `now` is any monotonic time in seconds.
+    """A load balancer that ranks replicas by round-trip time, load and recent failures.
 
-    A replica that failed is asked last, never not at all; when its penalty is over, one request tries it while the others still
-    avoid it.
+    A replica that failed is ranked last but never excluded. When its penalty expires, one request probes it
+    while the others still avoid it, as in a half-open circuit breaker. In all methods, `now` is monotonic
+    time in seconds.
     """
 
     def __init__(self, rng: Random) -> None:
@@ -97,19 +106,23 @@ class HealthMemory:
         self._stays: OrderedDict[tuple[ServiceId, Hashable], ReplicaId] = OrderedDict()
 
     def ordered_for(self, located: Located, visitor: Hashable, now: float) -> list[ReplicaLocation]:
-        """As `ordered`, but first the replica with which this visitor stays."""
+        """Return the service's replicas as `rank` orders them, but with the session's pinned replica
+        first.
+        """
         own = self._stays.get((located.service, visitor))
         return sorted(self.ordered(located.locations, now), key=lambda one: one.replica != own)
 
     def stays(self, service: ServiceId, visitor: Hashable, replica: ReplicaId) -> None:
-        """The visitor is with this replica from now on."""
+        """Pin a client session to `replica`, so that its later requests go there first."""
         self._stays[service, visitor] = replica
         self._stays.move_to_end((service, visitor))
         if len(self._stays) > VISITORS_MAX:
             self._stays.popitem(last=False)
 
     def ordered(self, locations: Sequence[ReplicaLocation], now: float) -> list[ReplicaLocation]:
-        """Whom to ask first: the nearest that did not fail lately, the least busy among equally near ones."""
+        """Return the replicas in the order to try them: healthy before failed, then nearest, then
+        least busy.
+        """
         if len(locations) < 2:
             return list(locations)
         failed = self._failed
@@ -131,14 +144,14 @@ class HealthMemory:
         return good
 
     def asked(self, replica: ReplicaId, now: float) -> None:
-        """A request was given to this replica; every call is paired with one of `released`."""
+        """Count a request as active on `replica`. Pair every call with a call of `record_release`."""
         self._busy[replica] = self._busy.get(replica, 0) + 1
         failure = self._failed.get(replica)
         if failure is not None and failure.until <= now:
             failure.until = now + TRIAL_S
 
     def released(self, replica: ReplicaId) -> None:
-        """That request no longer occupies the replica."""
+        """Record that one active request on `replica` has ended."""
         left = self._busy.get(replica, 0) - 1
         if left > 0:
             self._busy[replica] = left
@@ -146,7 +159,10 @@ class HealthMemory:
             self._busy.pop(replica, None)
 
     def failed(self, replica: ReplicaId, now: float) -> None:
-        """The replica did not answer. Failures that overlap count once."""
+        """Penalize a replica that did not respond, with exponential backoff.
+
+        Overlapping failures count once.
+        """
         failure = self._failed.get(replica)
         if failure is None:
             failure = self._failed[replica] = _Failure()
@@ -159,7 +175,7 @@ class HealthMemory:
         self._failed.move_to_end(replica)
 
     def answered(self, service: ServiceId, replica: ReplicaId, duration_s: float, now: float) -> None:
-        """The replica gave a whole answer, `duration_s` after it was asked."""
+        """Record a complete response that took `duration_s`, and update the hedging delay and budget."""
         self.proved_alive(replica, now)
         self._hedges_left = min(self._hedges_left + HEDGES_PER_ANSWER, HEDGES_KEPT_MAX)
         pace = self._paces.get(service)
@@ -175,7 +191,7 @@ class HealthMemory:
             pace.hedge_s = min(max(HEDGE_MIN_S, HEDGE_OF_P95 * p95), HEDGE_MAX_S)
 
     def proved_alive(self, replica: ReplicaId, now: float) -> None:
-        """The replica answered something."""
+        """Record that `replica` responded, which clears its penalty."""
         self._failed.pop(replica, None)
         self._proved[replica] = now
         self._proved.move_to_end(replica)
@@ -183,19 +199,21 @@ class HealthMemory:
             self._proved.popitem(last=False)
 
     def alive_since(self, replica: ReplicaId, moment: float) -> bool:
-        """Whether it answered anybody after that moment: then its silence to one request is no sign of its death."""
+        """Return whether `replica` responded to any request after `moment` (monotonic seconds)."""
         return self._proved.get(replica, float("-inf")) > moment
 
     def may_hedge(self) -> bool:
-        """Whether one more replica may be asked only because others are silent."""
+        """Return whether the hedging budget allows one more hedged attempt."""
         return self._hedges_left >= 1.0
 
     def hedged(self) -> None:
-        """That was done."""
+        """Charge one hedged attempt to the hedging budget."""
         self._hedges_left -= 1.0
 
     def hedge_s(self, service: ServiceId) -> float:
-        """How long to wait for one replica of this service before asking a second one, in seconds."""
+        """Return the seconds to wait for a replica of `service` before sending a hedged request to
+        another.
+        """
         pace = self._paces.get(service)
         return pace.hedge_s if pace is not None else HEDGE_MIN_S
 
@@ -203,13 +221,13 @@ class HealthMemory:
 IDLE_PER_REPLICA_MAX = 32
 IDLE_MAX = 256
 IDLE_S = 4.0
-"""Below the 5 s after which common programs (uvicorn, Node.js) close an idle connection themselves."""
+"""The longest idle time. It is below the 5 s after which uvicorn and Node.js close idle connections."""
 IDLE_MARGIN_S = 1.0
-"""How long before a replica's own `Keep-Alive: timeout` its connection is given up."""
+"""An idle connection is closed this long before the replica's own `Keep-Alive: timeout` expires."""
 
 
 class Connection(Conversation):
-    """An open connection to one replica, for one asker."""
+    """An open HTTP connection to one replica, bound to one caller identity."""
 
     __slots__ = ("asks", "idle_until", "port", "replica", "served")
 
@@ -219,15 +237,15 @@ class Connection(Conversation):
         self.asks = asks
         self.replica = replica
         self.served = 0
-        """How many answers it has carried to their end."""
+        """The number of responses completed on this connection."""
         self.idle_until = 0.0
 
 
 class ConnectionPool:
-    """Owns the connections to replicas that are not in use, and gives them out before fresh ones.
+    """A pool of idle keep-alive connections to replicas.
 
-    At most `IDLE_PER_REPLICA_MAX` per replica and `IDLE_MAX` in all idle; each is given out at most once at a time, and never
-    after it idled longer than `IDLE_S`.
+    It holds at most `IDLE_PER_REPLICA_MAX` connections per replica and `IDLE_MAX` in total. A connection has
+    one user at a time, and is never reused after idling for longer than `IDLE_S`.
     """
 
     def __init__(self, tunnels: Tunnels) -> None:
@@ -239,7 +257,9 @@ class ConnectionPool:
         self._closed = False
 
     def take(self, replica: ReplicaId, asks: Asks, port: int | None = None) -> Connection | None:
-        """The idle connection of this asker to this replica that was used last, if there is one."""
+        """Remove and return the most recently used idle connection for this replica, caller and port,
+        if any.
+        """
         idle = self._idle.get(replica, [])
         for connection in reversed(idle):
             if connection.asks == asks and connection.port == port:
@@ -258,12 +278,16 @@ class ConnectionPool:
     async def open(
         self, location: ReplicaLocation, service: ServiceId, asks: Asks, port: int | None = None
     ) -> Connection:
-        """A fresh connection. Raises `TunnelError`."""
+        """Open a new connection to a replica.
+
+        Raises:
+            TunnelError: The replica could not be reached.
+        """
         stream = await self._tunnels.open(location.node, service, location.replica, asks, port)
         return Connection(stream, location.replica, asks, port)
 
     def give_back(self, connection: Connection) -> None:
-        """Keep the connection for later if it may carry another request, else abort it."""
+        """Return a connection to the pool if it can be reused, and abort it otherwise."""
         head = connection.head
         if not connection.reusable or head is None or self._closed:
             self.discard(connection)
@@ -288,23 +312,23 @@ class ConnectionPool:
             self._sweep_at = loop.call_later(IDLE_S / 2, self._sweep)
 
     def forget(self, replica: ReplicaId) -> None:
-        """Abort all idle connections to a replica that failed: they lead nowhere."""
+        """Abort all idle connections to a replica, for example because it failed."""
         for connection in self._idle.pop(replica, []):
             self._idle_count -= 1
             self.discard(connection)
 
     def discard(self, connection: Connection) -> None:
-        """Abort a connection, without waiting for it."""
+        """Abort a connection in the background."""
         self.in_background(connection.stream.abort())
 
     def in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run something short to its end, and keep hold of it until then."""
+        """Run a short coroutine as a task, which `close` waits for."""
         running = asyncio.get_running_loop().create_task(work)
         self._aborting.add(running)
         running.add_done_callback(self._aborting.discard)
 
     async def close(self) -> None:
-        """Abort everything that idles; what is in use aborts when given back."""
+        """Abort all idle connections. Connections in use are aborted when they are released."""
         self._closed = True
         if self._sweep_at is not None:
             self._sweep_at.cancel()
@@ -315,7 +339,7 @@ class ConnectionPool:
 
     @property
     def idle_count(self) -> int:
-        """How many connections idle now."""
+        """The number of idle connections in the pool."""
         return self._idle_count
 
     def _drop_oldest(self) -> None:
@@ -338,24 +362,30 @@ class ConnectionPool:
 
 
 KEPT_BYTES_MAX = 256 * 1024
-"""Answers up to this size are kept back until whole, so that another replica can be asked when one dies midway."""
+"""Responses up to this size are buffered, so that the request can be retried if the replica fails midway."""
 STALL_S = 0.3
-"""An answer of unknown length that pauses this long is a stream: what has come of it is passed on at once."""
+"""A response of unknown length that pauses for this long is treated as a stream and is no longer buffered."""
 INLINE_BYTES_MAX = 16 * 1024
-"""Request bodies above this are sent while the answer is already awaited, since it may come early."""
+"""Larger request bodies are sent concurrently with reading the response, which may arrive early."""
 LIVE_TYPES = frozenset(("text/event-stream", "application/x-ndjson", "multipart/x-mixed-replace"))
-"""Content types whose pieces matter as they come."""
+"""The content types that are streamed without buffering."""
 
 Upload = Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[None]]
-"""Sends a request body, framed, through the function it is given. Raises `UploadFailed`; runs at most once."""
+"""Streams a framed request body to the given write function.
+
+Runs at most once. Raises `UploadFailedError`.
+"""
 
 
 class UploadFailed(ConnectionError):
-    """The client did not send the rest of its request."""
+    """The client stopped before it had sent the whole request body."""
 
 
 class Parcel:
-    """A request as replicas get it. `body` is whole and small, or else `upload` streams it."""
+    """An HTTP request, ready to send to replicas.
+
+    A small body is in `body`, and `upload` streams a large one.
+    """
 
     __slots__ = (
         "asks",
@@ -390,16 +420,16 @@ class Parcel:
         self.translation = translation
         self.head = encode_request(method, target, translation.request(headers) if translation else headers)
         self.name = name
-        """The host name by which the service is located again."""
+        """The host name used to look up the service's replicas again."""
         self.body = body
         self.upload = upload
         self.replayable = replayable
-        """Whether it may be given to several replicas: idempotent, and held whole."""
+        """Whether the request may be sent to several replicas: it is idempotent and fully buffered."""
         self.upgrade = upgrade
 
 
 class Phase(Enum):
-    """How far an attempt has come."""
+    """The progress of an attempt to send a request to one replica."""
 
     OPENING = auto()
     ASKED = auto()
@@ -410,12 +440,16 @@ class Phase(Enum):
 
 
 class Attempt:
-    """One request given to one replica, up to the point where its answer may be passed on.
+    """One attempt to send a request to one replica and to buffer its response.
 
-    Owns its connection until it hands it back to the pool or aborts it. `sent` becomes true before the first byte of the request
-    leaves, so `not sent` proves that the replica saw nothing; an answer is `WHOLE` only when its framing says so; after
-    `STREAMING` began, exactly one reader consumes `pieces_from_now_on`. `bell` is rung at every step that its owner may want
-    to act upon.
+    The attempt owns its connection until it releases or aborts it. It calls `notify` whenever its owner may
+    need to act.
+
+    Invariants:
+    - `sent` becomes true before the first byte is written, so `not sent` proves that the replica received
+      nothing.
+    - The phase is `COMPLETE` only if the response's framing confirms its end.
+    - In the phase `STREAMING`, exactly one reader consumes `stream_body`.
     """
 
     __slots__ = (
@@ -454,7 +488,7 @@ class Attempt:
         bell: Callable[[], None],
         fresh: bool,
     ) -> None:
-        """`fresh`: never use an idle connection."""
+        """Start the attempt in a background task. With `fresh`, it never reuses a pooled connection."""
         self._parcel, self._pool, self._health, self._bell, self._fresh = parcel, pool, health, bell, fresh
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
@@ -469,32 +503,40 @@ class Attempt:
         self.failure: Exception | None = None
         self.sent = False
         self.reused = False
-        """Whether it went over a connection that had carried others before."""
+        """Whether the attempt used a pooled connection."""
         self.started_at = self.progressed_at = self._loop.time()
         health.asked(location.replica, self.started_at)
         self.running = self._loop.create_task(self._run())
 
     @property
     def in_flight(self) -> bool:
+        """Whether the attempt is still connecting, waiting for the response or buffering it."""
         return self.phase in (Phase.OPENING, Phase.ASKED, Phase.ANSWERING)
 
     @property
     def kept(self) -> bytes:
-        """The body of a `WHOLE` answer."""
+        """The buffered response body, in the phase `COMPLETE`."""
         return self._pieces[0] if len(self._pieces) == 1 else b"".join(self._pieces)
 
     def commit(self) -> None:
-        """From now on the answer is passed on as it comes, and no other replica can take its place."""
+        """Stop buffering and switch to streaming.
+
+        After this, the request cannot be retried on another replica.
+        """
         if self.phase is Phase.ANSWERING:
             self.phase = Phase.STREAMING
             self._bell()
 
     async def pieces_from_now_on(self) -> AsyncIterator[bytes]:
-        """The body of a `STREAMING` answer, from its beginning. Raises `ConnectionError` when it ends early."""
+        """Yield the response body from its first byte, in the phase `STREAMING`.
+
+        Raises:
+            ConnectionError: The response ended early.
+        """
         connection = self._connection
         while self._pieces:
             yield self._pieces.pop(0)
-        # A read may have been under way when the attempt was committed; it belongs to the running task.
+        # The background task may still be in a read that began before the switch to streaming.
         await asyncio.shield(self.running)
         if self.failure is not None:
             raise ConnectionResetError(str(self.failure)) from self.failure
@@ -512,13 +554,15 @@ class Attempt:
         self.end()
 
     def take_stream(self) -> tuple[ByteStream, bytes]:
-        """After a 101: the stream, now the caller's, and what has already been read from it."""
+        """Hand the stream to the caller after a 101 response, together with the bytes already read
+        from it.
+        """
         assert self._connection is not None
         connection, self._connection = self._connection, None
         return connection.stream, connection.take_buffer()
 
     def end(self) -> None:
-        """Release the replica: its connection goes back to the pool if it may, else it is aborted."""
+        """End the attempt. Its connection returns to the pool if it is reusable, and is aborted otherwise."""
         if self._stall_at is not None:
             self._stall_at.cancel()
         sending, connection = self._sending, self._connection
@@ -535,13 +579,13 @@ class Attempt:
             self._released = True
             self._health.released(self.location.replica)
 
-    # -- the running task
+    # -- the background task
 
     async def _run(self) -> None:
         try:
             await self._exchange()
         except Exception as error:
-            # The owner raises what is no failure of the world.
+            # The owner re-raises any error that is not an I/O failure.
             self.failure = self.failure or error
             if self.phase is not Phase.STREAMING:
                 self.phase = Phase.FAILED
@@ -562,7 +606,7 @@ class Attempt:
             except (OSError, BrokenAnswer) as error:
                 if isinstance(error, BrokenAnswer) and error.began:
                     raise
-                # The replica had closed it while it idled, or has died: a fresh connection will tell.
+                # The replica closed the idle connection or has failed. A new connection shows which.
                 self._pool.discard(connection)
                 self._connection, self.reused, self.phase = None, False, Phase.OPENING
         if head is None:
@@ -587,7 +631,7 @@ class Attempt:
             self._sending = self._loop.create_task(self._send(connection))
         head = await connection.read_head(parcel.method)
         if head.status == 101 and not parcel.upgrade:
-            raise BrokenAnswer("the replica switched protocols unasked")
+            raise BrokenAnswer("the replica switched protocols without an upgrade request")
         return head
 
     async def _send(self, connection: Connection) -> None:
@@ -606,11 +650,12 @@ class Attempt:
             self.failure = error
             await connection.stream.abort()
         except OSError:
-            # A replica that refuses a body answers and closes; so what it answers decides, not this.
+            # A replica that rejects a body responds and closes. Its response decides the outcome, not this
+            # error.
             pass
 
     async def _keep_back(self, connection: Connection, head: AnswerHead) -> None:
-        """Read the answer until it is whole, or until it must be streamed."""
+        """Buffer the response until it is complete or must be streamed."""
         if self._must_stream(head):
             self.commit()
             return
@@ -656,33 +701,43 @@ ONLY_READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
 IN_FLIGHT_MAX = 4
 ATTEMPTS_MAX = 10
 PAUSE_FIRST_S = 0.1
-"""Before everything that failed is tried again; doubles each time."""
+"""The first pause before failed replicas are retried. It doubles each time."""
 RECHECK_S = 0.3
-"""How often a slow answer is weighed against what the node knows by now."""
+"""How often a request that awaits a slow response checks that its replica is still listed."""
 SUCCESSOR_LOOK_S = 0.05
-"""How often a request without a replica looks whether the node has heard of one."""
+"""How often a request without a replica checks whether the node has learned of one."""
 LOOKS_PER_S_MAX = 300
 ASK_AGAIN_S = 0.5
-"""Before such a request asks the group again, or a replica that took no connection."""
+"""How long such a request waits before it queries the group again, or retries a replica that refused it."""
 SENT_MAX = 3
-"""How often programs are given a request at which they break off: it may be what makes them."""
+"""The most times that a request is sent to programs that then fail. The request itself may crash them."""
 
 UndeliveredKind = Literal["no_replica", "all_failed", "timed_out", "interrupted"]
 
 
 class Patience(msgspec.Struct, frozen=True):
-    """How long a request may take, in seconds."""
+    """The timeouts for sending a request to a service, in seconds."""
 
     total_s: float = 2.0
-    """Until a replica must have accepted it, whatever fails meanwhile."""
+    """The time within which a replica of a static site must accept the request, including all retries."""
     answer_s: float = 30.0
-    """Until a replica that has accepted it must begin to answer, counted from its last sign of progress."""
+    """The time within which a replica that accepted the request must respond, counted from its last
+    progress.
+    """
     successor_s: float = 5.0
-    """Until a replica of a program must have accepted it: another computer may have to start one first."""
+    """The time within which a replica of a program must accept the request.
+
+    Another node may have to start one.
+    """
 
 
 class Undelivered(Exception):
-    """No replica answered. `kind` says in what way, `reasons` what each attempt met (for the owner's log and page)."""
+    """No replica responded to a request.
+
+    Attributes:
+        kind: The category of the failure.
+        reasons: Why each attempt failed, for the log and for the error page that members see.
+    """
 
     def __init__(self, kind: UndeliveredKind, located: Located, reasons: list[str]) -> None:
         super().__init__(f"{located.name}: {kind}: {'; '.join(reasons)}")
@@ -692,7 +747,12 @@ class Undelivered(Exception):
 
 
 class Visitor(msgspec.Struct, frozen=True):
-    """Who asks: what tells them from others at this gateway, and the `mark_of` the replica that answered them last, if they show one."""
+    """The identity of a client for session affinity.
+
+    Attributes:
+        key: Distinguishes the client from others at this gateway.
+        replica_tag: The tag of the replica that last served the client, from its cookie. May be empty.
+    """
 
     known_by: Hashable = None
     mark: str = ""
@@ -702,12 +762,15 @@ ANYBODY = Visitor()
 
 
 def mark_of(replica: ReplicaId) -> str:
-    """What a visitor is given to find this replica again, at any gateway. It tells nothing of it."""
+    """Return an opaque cookie value by which any gateway can route a client back to `replica`."""
     return digest(b"visited" + replica)[:8].hex()
 
 
 class Courier:
-    """Gives requests to replicas; one for a whole gateway."""
+    """Sends HTTP requests to replicas, with load balancing, retries and hedging.
+
+    A gateway has one instance.
+    """
 
     def __init__(
         self, resolver: Resolver, tunnels: Tunnels, health: HealthMemory, patience: Patience | None = None
@@ -719,7 +782,10 @@ class Courier:
         self._pausing = 0
 
     async def pause(self) -> None:
-        """Until a request without a replica looks again: later where many do, lest the looking keep the node from hearing of one."""
+        """Sleep until a request that has no replica should check for one again.
+
+        The interval grows with the number of waiting requests, so that polling cannot starve the node.
+        """
         self._pausing += 1
         try:
             await asyncio.sleep(min(ASK_AGAIN_S, max(SUCCESSOR_LOOK_S, self._pausing / LOOKS_PER_S_MAX)))
@@ -727,13 +793,16 @@ class Courier:
             self._pausing -= 1
 
     async def carry(self, parcel: Parcel, located: Located, visitor: Visitor = ANYBODY) -> Attempt:
-        """The winning attempt, `WHOLE` or `STREAMING`; its owner must call `end` when done with it.
+        """Send a request to the service's replicas and return the attempt that got a response.
 
-        Raises `Undelivered`.
+        Returns:
+            An attempt in the phase `COMPLETE` or `STREAMING`. The caller must call its `close`.
+        Raises:
+            UpstreamError: No replica responded.
         """
         parcel.port = located.port
         if located.keeps and parcel.method not in ONLY_READING:
-            # Even a PUT: repeated after a takeover, it could undo what somebody else has written since.
+            # This includes PUT. Replayed after a failover, it could overwrite another client's later write.
             parcel.replayable = False
         trip = _Stay(self, parcel, located, visitor) if located.remembers else _Trip(self, parcel, located)
         try:
@@ -742,12 +811,12 @@ class Courier:
             trip.abandon_losers()
 
     async def close(self) -> None:
-        """Abort the idle connections."""
+        """Abort all idle connections."""
         await self.pool.close()
 
 
 class _Trip:
-    """One request on its way."""
+    """The retry and hedging loop for one request."""
 
     def __init__(self, courier: Courier, parcel: Parcel, located: Located) -> None:
         self._courier, self._parcel, self._located = courier, parcel, located
@@ -786,7 +855,7 @@ class _Trip:
             self._hedge()
 
     def _sort_out(self) -> list[Attempt]:
-        """Find the winner, book the newly failed, return those still in flight."""
+        """Pick the winner, handle new failures, and return the attempts that are still in flight."""
         if self._refresh is not None and self._refresh.done():
             self._refresh.result()
             self._refresh = None
@@ -814,7 +883,9 @@ class _Trip:
             raise self._undelivered("interrupted")
 
     def _after_deadline(self, in_flight: list[Attempt], now: float) -> None:
-        """The two seconds are over: stream what has begun, wait for who has accepted, else give up."""
+        """Handle the timeout: stream a response that has begun, wait for a replica that has the request, or
+        fail.
+        """
         courier = self._courier
         for attempt in in_flight:
             if attempt.phase is Phase.ANSWERING:
@@ -839,14 +910,14 @@ class _Trip:
             self._candidates = deque(courier.health.ordered(new, now))
 
     def _next_look(self, in_flight: list[Attempt], now: float) -> float:
-        """When to act although nothing rang."""
+        """Return the event loop time at which to act even if no attempt makes progress."""
         if now >= self._deadline:
             return now + RECHECK_S
         hedge_at = max((one.progressed_at for one in in_flight), default=now) + self._hedge_s
         return min(self._deadline, hedge_at if hedge_at > now else now + RECHECK_S)
 
     def _hedge(self) -> None:
-        """Ask one more replica when those in flight have been silent for long enough."""
+        """Start another attempt if all attempts in flight have been silent for the hedging delay."""
         now = self._loop.time()
         in_flight = [one for one in self._attempts if one.in_flight]
         if not in_flight or now < max(one.progressed_at for one in in_flight) + self._hedge_s:
@@ -854,7 +925,8 @@ class _Trip:
         if any(not one.in_flight and one.phase is not Phase.FAILED for one in self._attempts):
             return
         if not self._parcel.replayable:
-            # Only one at a time may have it, so one that is still being dialled is given up for the next.
+            # Only one replica may receive this request, so cancel an attempt that is still connecting before
+            # trying the next.
             for attempt in in_flight:
                 if not attempt.sent and self._candidates:
                     self._failed.add(attempt)
@@ -868,7 +940,7 @@ class _Trip:
         known = {location.replica for location in self._located.locations}
         lost = not any(attempt.location.replica in known for attempt in in_flight)
         if not lost and not health.may_hedge():
-            # To ask the group burdens no replica, and may show that those in flight are lost.
+            # Querying the group puts no load on replicas, and may show that the ones in flight are gone.
             self._start_refresh(now)
         elif self._launch() or self._launch_afresh(in_flight):
             if not lost:
@@ -879,14 +951,17 @@ class _Trip:
     # -- attempts
 
     def _launch(self) -> bool:
-        """Start an attempt with the next candidate; False when there is none."""
+        """Start an attempt with the next candidate. Return False if there is none."""
         if not self._candidates or sum(self._asked.values()) >= ATTEMPTS_MAX:
             return False
         self._start(self._candidates.popleft(), fresh=not self._parcel.replayable or self._parcel.upgrade)
         return True
 
     def _launch_afresh(self, in_flight: list[Attempt]) -> bool:
-        """Where nobody else is left, ask the same replica again if the silent connection had been idling."""
+        """Retry a silent replica on a new connection if its attempt used a pooled one.
+
+        Return whether it did.
+        """
         for attempt in in_flight:
             if attempt.reused and self._asked.get(attempt.location.replica) == 1:
                 self._start(attempt.location, fresh=True)
@@ -902,9 +977,10 @@ class _Trip:
         self._attempts.append(attempt)
 
     def abandon_losers(self) -> None:
-        """Abort everything but the winner. Who was silent all along while another answered at once is blamed.
+        """Abort all attempts except the winner, and penalize replicas that stayed silent while it responded
+        quickly.
 
-        Where the winner was slow too, it may be this computer that is: then silence proves nothing.
+        If the winner was slow too, the local node may be the cause, so no replica is penalized.
         """
         if self._refresh is not None:
             self._refresh.cancel()
@@ -928,19 +1004,19 @@ class _Trip:
             health.proved_alive(replica, now)
 
     def _blame_silent(self, attempt: Attempt) -> None:
-        """Nothing came from it; unless others got answers meanwhile, it may be dead."""
+        """Penalize a replica that sent nothing, unless it has responded to other requests in the meantime."""
         if not self._courier.health.alive_since(attempt.location.replica, attempt.started_at):
             self._blame(attempt)
 
     def _blame(self, attempt: Attempt) -> None:
         if self._parcel.port is not None:
-            return  # Its endpoint may be well.
+            return  # The replica's main port may still be healthy.
         courier, replica = self._courier, attempt.location.replica
         courier.health.failed(replica, self._loop.time())
         courier.pool.forget(replica)
         courier.resolver.report_failed(self._located.service, replica)
 
-    # -- asking the group again
+    # -- refreshing the replica locations
 
     def _start_refresh(self, now: float) -> None:
         if self._refresh is None and now < self._deadline and sum(self._asked.values()) < ATTEMPTS_MAX:
@@ -948,7 +1024,7 @@ class _Trip:
             self._refresh.add_done_callback(lambda _: self._ring())
 
     async def _find_more(self) -> None:
-        """Locate the service again, through the group the first time, and refill the candidates."""
+        """Look up the service again and refill the candidates. The first lookup queries the group."""
         resolver, name = self._courier.resolver, self._parcel.name
         if self._asked_group:
             await asyncio.sleep(self._pause_s)
@@ -971,7 +1047,7 @@ class _Trip:
             self._bell.set_result(None)
 
     async def _wait(self, until: float) -> None:
-        """Until something rings, or the time has come."""
+        """Wait until `_wake` is called, or until the event loop time `until`."""
         self._bell = self._loop.create_future()
         alarm = self._loop.call_at(until, self._ring)
         try:
@@ -987,21 +1063,23 @@ class _Trip:
             if not self._parcel.replayable and any(one.sent for one in self._attempts):
                 kind = "interrupted"
             elif not any(one.phase is Phase.ASKED for one in self._attempts):
-                kind = "no_replica"  # Its one program is dead or has no pen: the notice says which.
+                # The only replica is down or is not primary. The service's notice says which.
+                kind = "no_replica"
         return Undelivered(kind, self._located, list(dict.fromkeys(map(_reason, self._attempts))))
 
 
 class _Stay(_Trip):
-    """One request on its way to a program: with one replica at a time, and with the visitor's own while that lives."""
+    """The retry loop for a request to a program: one replica at a time, preferring the session's replica."""
 
     def __init__(self, courier: Courier, parcel: Parcel, located: Located, visitor: Visitor) -> None:
         super().__init__(courier, parcel, located)
-        # Where one is wanted there are two for a moment only, and all visitors belong together.
+        # A service with one desired replica has two only briefly, and all clients should then use the same
+        # one.
         self._visitor = visitor if located.wanted > 1 else ANYBODY
         self._deadline = self._started_at + courier.patience.successor_s
         self._asked_group_at = float("-inf")
         self._closed_at: dict[ReplicaId, float] = {}
-        """When replicas took no connection."""
+        """When each replica last refused a connection."""
 
     async def run(self) -> Attempt:
         while True:
@@ -1028,12 +1106,17 @@ class _Stay(_Trip):
         if chosen is None or now < self._closed_at.get(chosen.replica, float("-inf")) + ASK_AGAIN_S:
             return None
         if not visitor.mark or mark_of(chosen.replica) != visitor.mark:
-            # Before the answer: a browser asks for many things at once.
+            # Pin the session before the response arrives, because a browser sends many requests at once.
             health.stays(self._located.service, visitor.known_by, chosen.replica)
         return chosen
 
     async def _follow(self, attempt: Attempt) -> bool:
-        """Whether it answers; false when it failed, or its replica counts as dead. Raises `Undelivered` when that is only slow."""
+        """Wait for the attempt's response. Return False if the attempt failed or its replica is considered
+        down.
+
+        Raises:
+            UpstreamError: The replica accepted the request but did not respond in time.
+        """
         patience, located_at = self._courier.patience, attempt.started_at
         while True:
             await self._wait(self._loop.time() + RECHECK_S / 3)
@@ -1061,7 +1144,9 @@ class _Stay(_Trip):
                 raise self._undelivered("timed_out")
 
     def _look_again(self) -> None:
-        """Take what the node knows by now, and have it ask the group now and then: the master may have died, too."""
+        """Reload the cached replica locations, and query the group periodically in case the master failed
+        too.
+        """
         resolver, now = self._courier.resolver, self._loop.time()
         located = resolver.locate(self._parcel.name)
         if located is not None and located.service == self._located.service:
@@ -1078,8 +1163,8 @@ def _reason(attempt: Attempt) -> str:
     where = attempt.location.node_name
     match attempt.failure:
         case None:
-            return f"{where}: no answer in time"
+            return f"{where}: timed out"
         case TunnelError() | BrokenAnswer() as error:
             return f"{where}: {error}"
         case error:
-            return f"{where}: the connection broke ({type(error).__name__})"
+            return f"{where}: the connection failed ({type(error).__name__})"

@@ -1,13 +1,16 @@
-"""Who stands at a port of loopback: the member's own processes, browsers that the member let in, or others of this computer.
+"""Local authentication: decides whether a loopback connection comes from the member who runs this node.
 
-Everybody who has an account on a computer can connect to its loopback address, and so can every web page that somebody looks at.
-Linux tells whose process holds the other end of a connection (sock_diag(7), else `/proc/net/tcp`); a browser that runs as somebody else, or
-on a system that does not tell, keeps a session cookie instead. Invariants:
+Every user of this machine can connect to a loopback port, and so can every web page open in a browser. On
+Linux, the kernel reports which user owns the other end of a connection (sock_diag(7), or else
+`/proc/net/tcp`). A browser that runs as another user, or on another operating system, uses a session cookie
+instead.
 
-- A session is had for a code only, which counts once and for `CODE_S`; only the member's own node gives codes out.
-- Browsers send a cookie to every port of its host name, where others may listen: a session counts only for the host name and
-  the user for whom it was made.
-- Where nothing is known of a connection, it is not the member's.
+Invariants:
+- A session requires a login code, which is valid once and for `LOGIN_CODE_TTL_S`. Only the member's own node
+  issues codes.
+- A session is valid only for the host name and the user for which it was created. Browsers send cookies to
+  every port of a host, where other users may listen.
+- A connection whose owner is unknown is not treated as the member's.
 """
 
 from __future__ import annotations
@@ -28,33 +31,41 @@ from aiohttp import web
 
 SESSION_COOKIE = "colla-session"
 PASS_COOKIE = "colla-pass-"
-"""How the names of the cookies begin that hold a pass."""
+"""The name prefix of cookies that hold an access token."""
 CODE_S = 300.0
 CODES_MAX = 64
 CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 _LISTENING = b"0A"
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 _QUESTION = struct.Struct("=IHH8x BB2xi 4s16s16s4xq")
-"""nlmsghdr and inet_diag_req_v2: length, kind, flags; family, protocol, states; ports, addresses, cookie."""
+"""`nlmsghdr` and `inet_diag_req_v2`: length, type, flags; family, protocol, states; ports, addresses,
+cookie.
+"""
 _ANSWER = struct.Struct("=4xH10x 4x 4s44x 12xII")
-"""Of nlmsghdr and inet_diag_msg: kind; ports; user, inode."""
+"""Selected fields of `nlmsghdr` and `inet_diag_msg`: type; ports; UID, inode."""
 
 
 def system_tells() -> bool:
-    """Whether this system tells whose process a connection comes from."""
+    """Return whether this operating system reports which user owns a local TCP connection."""
     return CONNECTION_TABLES[0].exists()
 
 
 def user_of(end: tuple[str, int], other: tuple[str, int]) -> int | None:
-    """The user whose process on this computer holds this end of a TCP connection; None where that cannot be told."""
+    """Return the UID that owns one end of a local TCP connection, or None if it cannot be determined.
+
+    Args:
+        end: The address and port of the socket whose owner is wanted.
+        other: The address and port of its peer.
+    """
     try:
         return _user_by_kernel(end, other)
-    except (OSError, AttributeError, struct.error):  # Not every kernel answers, and only Linux can be asked.
+    # sock_diag exists only on Linux, and not in every kernel.
+    except (OSError, AttributeError, struct.error):
         return _user_by_table(end, other)
 
 
 def _user_by_kernel(end: tuple[str, int], other: tuple[str, int]) -> int | None:
-    """Asks for this one connection. The table has all: reading it for each newcomer stalls a door just when it is crowded."""
+    """Look up one connection with sock_diag. Reading the whole table instead would stall a busy listener."""
     here, there = _packed(end[0]), _packed(other[0])
     family, ports = (
         socket.AF_INET if len(here) == 4 else socket.AF_INET6,
@@ -65,8 +76,8 @@ def _user_by_kernel(end: tuple[str, int], other: tuple[str, int]) -> int | None:
         kernel.send(_QUESTION.pack(*head, family, socket.IPPROTO_TCP, -1, ports, here, there, -1))
         kind, found, user, inode = _ANSWER.unpack_from(kernel.recv(1024, socket.MSG_DONTWAIT))
     if kind != SOCK_DIAG_BY_FAMILY:
-        raise OSError("the kernel does not tell")
-    # For a connection that is gone it may name who listens on its port; what is closed has no inode.
+        raise OSError("the kernel returned no sock_diag result")
+    # For a connection that is gone, the kernel may report the listening socket. A closed socket has no inode.
     return user if found == ports and inode else None
 
 
@@ -80,13 +91,13 @@ def _user_by_table(end: tuple[str, int], other: tuple[str, int]) -> int | None:
         for row in _rows(table, found):
             # sl, local, remote, connection, queues, timer, retransmissions, user, timeout, inode
             if row[1:3] == found.split() and row[9] != b"0":
-                # What is closed already has no inode, and is shown as root's.
+                # A closed socket has no inode and is listed as root's.
                 return int(row[7])
     return None
 
 
 def listener_of(port: int) -> int | None:
-    """The user whose program listens on a port of this computer; None where that cannot be told."""
+    """Return the UID of the process that listens on a local TCP port, or None if it cannot be determined."""
     for table in CONNECTION_TABLES:
         for row in _rows(table, b":%04X " % port):
             if row[3] == _LISTENING and row[1].endswith(b":%04X" % port):
@@ -95,7 +106,7 @@ def listener_of(port: int) -> int | None:
 
 
 def senders_from(port: int) -> set[int]:
-    """The users who have that UDP port of this computer."""
+    """Return the UIDs of the users who have bound the local UDP port `port`."""
     tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
     rows = (row for table in tables for row in _rows(table, b":%04X " % port))
     return {int(row[7]) for row in rows if row[1].endswith(b":%04X" % port)}
@@ -112,7 +123,7 @@ def _rows(table: Path, having: bytes) -> list[list[bytes]]:
 
 
 def _written(end: tuple[str, int], other: tuple[str, int]) -> tuple[bytes, bytes]:
-    """Both ends as the tables of IPv4 and IPv6 write them: words in the order of this computer's bytes."""
+    """Format both ends as `/proc/net/tcp` and `/proc/net/tcp6` do, with words in host byte order."""
     found = []
     for family in (4, 6):
         ends = []
@@ -127,7 +138,7 @@ def _written(end: tuple[str, int], other: tuple[str, int]) -> tuple[bytes, bytes
 
 
 class Doorkeeper:
-    """Tells the member from others at one door, for as long as the node runs."""
+    """Authenticates the node's member on a loopback listener. Sessions last until the node stops."""
 
     def __init__(self) -> None:
         self._secret = secrets.token_bytes(32)
@@ -135,7 +146,9 @@ class Doorkeeper:
         self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
 
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
-        """Whether a process of the member sent this, or a browser with a session for this `host`."""
+        """Return whether the request comes from the member's user account or has a valid session for
+        `host`.
+        """
         user = self._user(request)
         if self.runs_as_member(request):
             return True
@@ -143,12 +156,14 @@ class Doorkeeper:
         return bool(shown) and hmac.compare_digest(shown.encode(), self._session(host, user).encode())
 
     def runs_as_member(self, request: web.BaseRequest) -> bool:
-        """Whether a process of the member sent this: it needs no session."""
+        """Return whether the sender runs as the same operating system user as the node, and so needs no
+        session.
+        """
         user = self._user(request)
         return user is not None and user == os.geteuid()
 
     def code(self) -> str:
-        """A code that lets in one browser, once."""
+        """Return a new single-use code with which a browser can log in."""
         code = secrets.token_urlsafe(24)
         self._codes[code] = time.monotonic() + CODE_S
         if len(self._codes) > CODES_MAX:
@@ -156,20 +171,21 @@ class Doorkeeper:
         return code
 
     def redeem(self, code: str) -> bool:
-        """Whether that is a code that still counts; from now on it does not."""
+        """Invalidate a login code, and return whether it was valid until now."""
         return self._codes.pop(code, 0.0) > time.monotonic()
 
     def let_in(self, request: web.BaseRequest, host: str, answer: web.Response) -> None:
-        """Give the browser a session for this `host`."""
+        """Add a session cookie for `host` to `response`."""
         session = self._session(host, self._user(request))
-        # Lax: with Strict the cookie would be missing after a click in another page, and after our own redirects.
+        # With SameSite=Strict, the cookie would be missing after a link from another page and after our own
+        # redirects.
         answer.set_cookie(SESSION_COOKIE, session, httponly=True, samesite="Lax")
 
     def _session(self, host: str, user: int | None) -> str:
         return hmac.new(self._secret, f"{user} {host}".encode(), hashlib.sha256).hexdigest()
 
     def _user(self, request: web.BaseRequest) -> int | None:
-        """Whose process is at the other end. Looked up once for each connection."""
+        """Return the UID of the request's sender, looked up once per connection."""
         transport = request.transport
         if transport is None:
             return None
@@ -179,7 +195,7 @@ class Doorkeeper:
 
 
 def user_at(connection: socket.socket | None) -> int | None:
-    """The user whose process is connected to this socket; None where that cannot be told."""
+    """Return the UID of the local process at the other end of `connection`, or None if it is unknown."""
     if connection is None:
         return None
     try:

@@ -1,10 +1,16 @@
-"""Forwards: a local TCP port that leads to a live replica of one service: for HTTP, or for any protocol where the service is raw.
-Or to one of the further ports of its containers, by UDP too: each sender's datagrams travel in a tunnel of their own.
+"""Port forwarding from a local port to a running replica of a service, like `kubectl port-forward`.
 
-Owns the listening ports and the connections through them. Invariants: each new
-connection goes to the nearest live replica (of a program: to the one of its asker's last connection), or the next one when that cannot be reached; once bytes flow, a
-connection stays with its replica and ends with it; at most `CONNECTIONS_MAX` per forward. On loopback, programs of other users of
-this computer are refused. As at the member's own door, so is what pages of other sites make a browser send.
+A forward carries HTTP, or any TCP protocol if the service uses raw TCP. It can also target another container
+port, including a UDP port. Each UDP sender gets its own tunnel. The module owns the listening sockets and
+their connections.
+
+Invariants:
+- A new connection goes to the nearest running replica, or to the next one if that fails. For a program, it
+  goes to the replica that served the same caller last.
+- Once bytes flow, a connection stays with its replica and ends with it.
+- A forward has at most `CONNECTIONS_MAX` connections.
+- On loopback, connections from other local users are rejected. So are cross-site browser requests, as on the
+  gateway's private listener.
 """
 
 from __future__ import annotations
@@ -55,27 +61,27 @@ from colla.model.service import Port
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 256
-"""Open connections per forward; further ones are closed at once."""
+"""The most open connections per forward. Further ones are closed at once."""
 FORWARDS_MAX = 256
 OPEN_S = 10.0
-"""How long a new connection tries to reach any replica."""
+"""How long a new connection keeps trying to reach a replica."""
 NEXT_AFTER_S = 1.0
-"""How long one replica may take before another one is tried beside it."""
+"""How long to wait for one replica before trying another in parallel."""
 LEAVE_AFTER_S = 2.0
-"""The same for a program, whose other replicas do not know the asker."""
+"""The same delay for a program. It is longer because other replicas lack the caller's session state."""
 AGAIN_AFTER_S = 0.25
 DATAGRAMS_MAX = 64
-"""That wait for one sender's tunnel; further ones are lost."""
+"""The most datagrams queued for one sender's tunnel. Further ones are dropped."""
 SILENT_S = 120.0
-"""Then a sender of datagrams is forgotten, as by a router (RFC 4787)."""
+"""A UDP sender that is idle for this long is forgotten, as a NAT would do (RFC 4787)."""
 
-# A page chooses its method, and might choose one so long that the first piece shows nothing else.
+# A web page chooses its HTTP method, and could make it so long that the first chunk contains nothing else.
 _MAY_BE_HTTP = re.compile(rb"[\w!#-'*+.^`|~-]{1024,} ?\Z|[!-~]+ /[^\r\n]*(?:\r?\Z| HTTP/1\.1\r\n)")
 _COOKIES = re.compile(r"(?<=\r\ncookie: )[^\r]*", re.IGNORECASE)
 
 
 class Forward:
-    """One open forward. `port` is where it listens."""
+    """A local TCP port (`port`) that is forwarded to a service."""
 
     def __init__(self, forwards: Forwards, host_name: str, address: str, port: int, to: Port | None) -> None:
         self.to, self.udp = to, to is not None and to.protocol == "udp"
@@ -86,17 +92,17 @@ class Forward:
 
     @property
     def connections(self) -> int:
-        """How many are open now."""
+        """The number of open connections."""
         return len(self._connections)
 
     async def listen(self, listener: socket) -> None:
-        """Begin to accept connections."""
+        """Start accepting connections on `listener`."""
         self._listening.append(
             await asyncio.start_server(self._connections.accept, sock=listener, limit=BUFFER_BYTES // 2)
         )
 
     async def close(self) -> None:
-        """Stop listening and end all connections."""
+        """Stop listening and close all connections."""
         for listening in self._listening:
             listening.close()
         self._forwards.forget(self)
@@ -106,7 +112,7 @@ class Forward:
         if is_loopback(self.address) and system_tells():
             user = user_at(client.writer.get_extra_info("socket"))
             if user != os.geteuid():
-                raise TunnelError("refused", f"user {user} of this computer is not its member")
+                raise TunnelError("refused", f"local user {user} is not the user who runs this node")
         stream = await self._forwards.reach(self.host_name, ITS_MEMBER, self.to)
         located = self._forwards.resolver.locate(self.host_name)
         if self.to.protocol == "tcp" if self.to else located is not None and located.raw:
@@ -121,12 +127,12 @@ class Forward:
         origins = located.origins if located is not None else ()
         if made_by_another_site(text.partition(" ")[0], headers, headers["Host"], origins):
             raise TurnedAway(MADE_ELSEWHERE.status, MADE_ELSEWHERE.code, notice_text(MADE_ELSEWHERE).strip())
-        # Browsers send the session of the member's door to every port of its name.
+        # Browsers send the gateway's session cookie to every port of its host name, so remove it.
         return _COOKIES.sub(lambda cookies: without_session(cookies[0]), text).encode("latin-1")
 
 
 class _Sender:
-    """The datagrams of one sender as a `ByteStream`, each behind two bytes of length."""
+    """The datagrams of one UDP sender as a `ByteStream`. Each datagram has a two-byte length prefix."""
 
     def __init__(self, answer: Callable[[bytes], object]) -> None:
         self.waiting: asyncio.Queue[bytes] = asyncio.Queue(DATAGRAMS_MAX)
@@ -144,21 +150,22 @@ class _Sender:
     async def write(self, data: bytes) -> None:
         self._came += data
         while len(self._came) >= (end := 2 + int.from_bytes(self._came[:2])):
-            with suppress(BlockingIOError):  # Lost, as datagrams may be.
+            with suppress(BlockingIOError):  # Drop the datagram, which UDP allows.
                 self._answer(self._came[2:end])
             self._came = self._came[end:]
 
     async def finish(self) -> None:
-        raise ConnectionResetError("the replica has ended")
+        raise ConnectionResetError("the replica closed the connection")
 
     async def abort(self) -> None:
-        """A sender is told nothing: its next datagram finds a replica anew."""
+        """Do nothing. UDP has no reset, and the sender's next datagram opens a new tunnel."""
 
 
 class DatagramForward(Forward):
-    """One for UDP."""
+    """A local UDP port that is forwarded to a service."""
 
     async def listen(self, listener: socket) -> None:
+        """Start receiving datagrams on `listener`."""
         self._socket = listener
         self._senders: dict[tuple[str, int], tuple[_Sender, asyncio.Task[None]]] = {}
         listener.setblocking(False)
@@ -181,11 +188,12 @@ class DatagramForward(Forward):
         try:
             await pump(sender, await self._forwards.reach(self.host_name, ITS_MEMBER, self.to))
         except OSError as error:
-            log.debug("datagrams to %s have ended: %r", self.host_name, error)
+            log.debug("UDP forwarding to %s ended: %r", self.host_name, error)
         finally:
             del self._senders[source]
 
     async def close(self) -> None:
+        """Close the socket and the tunnels of all senders."""
         await super().close()
         asyncio.get_running_loop().remove_reader(self._socket)
         carrying = [carried for _, carried in self._senders.values()]
@@ -196,7 +204,12 @@ class DatagramForward(Forward):
 
 
 def port_called(located: Located, words: str) -> Port:
-    """The way in that `[CONTAINER:]PORT[/udp]`, or a container's name alone, means. Raises `CollaError("port_unknown")`."""
+    """Return the service's port that `selector` names, either as `[CONTAINER:]PORT[/udp]` or as a container
+    name.
+
+    Raises:
+        CollaError: `port_unknown` if no port matches, or more than one does.
+    """
 
     def names(port: Port) -> list[str]:
         ends = ("/udp", "") if port.protocol == "udp" else ("", "/tcp")
@@ -209,9 +222,9 @@ def port_called(located: Located, words: str) -> Port:
         return found[0]
     there = ", ".join(names(port)[0] for port in found or located.ports)
     hint = (
-        f"Say one of these: {there}."
+        f"Choose one of these ports: {there}."
         if there
-        else "Name it under `ports` in its Compose file, and deploy again."
+        else "Add the port under `ports` in the service's Compose file, and deploy again."
     )
     raise CollaError(
         "port_unknown", f"{located.name} has {'more than one' if found else 'no'} port {words}.", hint
@@ -219,17 +232,25 @@ def port_called(located: Located, words: str) -> Port:
 
 
 def _headers_for_here(head: str) -> dict[str, str]:
-    """The headers of a request. Raises `TurnedAway` unless it names this computer: a page's own name may lead here (DNS rebinding)."""
+    """Return the headers in a request head, after checking its Host to prevent DNS rebinding.
+
+    Raises:
+        RequestRejectedError: The Host header does not name this machine.
+    """
     headers = {"Host": "localhost"} | {name.title(): value for name, value in split_head(head)[1]}
     if not isinstance(meaning([headers["Host"]]), FrontPage | ByName):
         raise TurnedAway(
-            421, "host_foreign", "This port is asked for as 127.0.0.1 or localhost, by no other name."
+            421, "host_foreign", "This port only accepts requests for the host 127.0.0.1 or localhost."
         )
     return headers
 
 
 class _NoBrowser(SocketStream):
-    """A client of a raw service. Only its first words are looked at, so no browser passes: any page may use its connection later."""
+    """A client connection to a raw TCP service that rejects browsers.
+
+    Only the first bytes are inspected. All browser requests are therefore rejected, because any web page
+    could reuse the connection later.
+    """
 
     _passed = False
 
@@ -240,7 +261,7 @@ class _NoBrowser(SocketStream):
         self._passed = True
         while _MAY_BE_HTTP.match(data) and HEAD_END not in data:
             if len(data) >= min(at_most, HEAD_BYTES_MAX):
-                raise TunnelError("malformed", "it begins like a request whose head is too long")
+                raise TunnelError("malformed", "the data starts like an HTTP request whose head is too long")
             if not (more := await super().read(at_most - len(data))):
                 break
             data += more
@@ -248,7 +269,7 @@ class _NoBrowser(SocketStream):
             try:
                 headers = _headers_for_here(data.partition(HEAD_END)[0].decode("latin-1"))
                 if "Origin" in headers or "Sec-Fetch-Site" in headers:
-                    raise TurnedAway(403, "not_for_browsers", "Browsers reach this service by `colla open`.")
+                    raise TurnedAway(403, "not_for_browsers", "This port does not accept browsers. Use `colla open` to open the service in a browser.")
             except TurnedAway as refusal:
                 await self.write(refusal.answer)
                 raise TunnelError("refused", str(refusal)) from None
@@ -256,7 +277,7 @@ class _NoBrowser(SocketStream):
 
 
 class Forwards:
-    """Opens forwards and finds replicas for their connections."""
+    """Owns a node's port forwards and connects their clients to replicas."""
 
     def __init__(self, resolver: Resolver, tunnels: Tunnels, rng: Random) -> None:
         self.resolver = resolver
@@ -266,29 +287,33 @@ class Forwards:
 
     @property
     def all(self) -> tuple[Forward, ...]:
-        """The forwards that are open, oldest first."""
+        """The open forwards, oldest first."""
         return tuple(self._open)
 
     async def open(
         self, host_name: str, port: int | None = None, address: str = LOOPBACK, to: str = ""
     ) -> Forward:
-        """Listen for connections to a service.
+        """Open a local port that forwards to the service `host_name`.
 
-        `port` None takes the service's usual port, or another when that is taken; 0 takes any. `to`: see `port_called`.
-        Raises `CollaError` (`service_unknown`, `port_unknown`, `port_in_use`, `too_many_forwards`).
+        Args:
+            port: The local port. None selects the service's preferred port, or another if that is in use. 0
+                selects any free port.
+            to: The container port, as `find_port` accepts it. Defaults to the service's main port.
+        Raises:
+            CollaError: `service_unknown`, `port_unknown`, `port_in_use` or `too_many_forwards`.
         """
         if len(self._open) >= FORWARDS_MAX:
             raise CollaError(
-                "too_many_forwards", f"{FORWARDS_MAX} forwards are open.", "Close one of them first."
+                "too_many_forwards", f"The limit of {FORWARDS_MAX} open port forwards has been reached.", "Close one of them first."
             )
         located = self.resolver.locate(host_name) or await self.resolver.locate_fresh(host_name, OPEN_S)
         if located is None:
             raise CollaError(
                 "service_unknown",
                 f"There is no service called {host_name}.",
-                "See which there are: colla ls",
+                "Run `colla ls` to list the services.",
             )
-        what = f"the forward to {host_name}"
+        what = f"the port forward to {host_name}"
         way, kind = port_called(located, to) if to else None, Forward
         if way is not None and way.protocol == "udp":
             listeners, kind = [bind_datagrams(address, port or 0, what)], DatagramForward
@@ -303,7 +328,7 @@ class Forwards:
         return forward
 
     def forget(self, forward: Forward) -> None:
-        """Called by a forward that closes."""
+        """Remove a forward that is closing from the list of open forwards."""
         if forward in self._open:
             self._open.remove(forward)
 
@@ -312,7 +337,11 @@ class Forwards:
         await asyncio.gather(*(forward.close() for forward in list(self._open)))
 
     async def reach(self, host_name: str, asks: Asks, to: Port | None = None) -> ByteStream:
-        """A stream to a live replica, the nearest first, within `OPEN_S`. Raises `TunnelError`."""
+        """Return a stream to a running replica of the service, preferring the nearest one.
+
+        Raises:
+            TunnelError: Access was denied, or no replica was reached within `CONNECT_TIMEOUT_S`.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + OPEN_S
         located = self.resolver.locate(host_name)
@@ -324,7 +353,7 @@ class Forwards:
                 except TunnelError as error:
                     if error.code == "refused":
                         raise TunnelError(
-                            "refused", f"{host_name} does not let this asker in: see its `used_by`"
+                            "refused", f"{host_name} denied access to this caller; check its `used_by` setting"
                         ) from None
                     last = error
             before = loop.time()
@@ -333,10 +362,10 @@ class Forwards:
         raise last
 
     async def _reach_any(self, located: Located, asks: Asks, deadline: float, to: Port | None) -> ByteStream:
-        """Try the replicas in order, the next one as soon as one fails or takes long; the first stream wins."""
+        """Return the first stream that opens. The next replica is tried as soon as one fails or is slow."""
         loop = asyncio.get_running_loop()
         if to is not None and to not in located.ports:
-            raise TunnelError("endpoint_refused", "its new version lacks that port")
+            raise TunnelError("endpoint_refused", "the service's current version no longer has that port")
         port = None if to is None else located.ports.index(to)
         waiting = self._health.ordered_for(located, asks, loop.time())
         next_after_s = LEAVE_AFTER_S if located.remembers else NEXT_AFTER_S
@@ -370,7 +399,7 @@ class Forwards:
 
 
 async def _give_up(openings: list[asyncio.Task[ByteStream]]) -> None:
-    """End attempts that lost; a stream that one of them had opened already is aborted."""
+    """Cancel the attempts that lost, and abort any stream that they have already opened."""
     for opening in openings:
         opening.cancel()
     if openings:

@@ -1,19 +1,23 @@
-"""The gateway: HTTP at one address, carried to whichever replica of a service is alive.
+"""The gateway, an HTTP reverse proxy that routes each request to a running replica of a service.
 
-Owns its listeners and the connections of clients. A gateway has doors: a member's own (`SERVICE.localhost:PORT`), and contributed
-ones, which serve public services only (`house` adds passes). In the order of a request: what its Host means, what the gateway says by itself, the way to
-the replica, and the way back. Invariants:
+The module owns the listeners and the client connections. The private listener (`SERVICE.localhost:PORT`)
+serves the node's member. A contributed listener serves only public services, and `lan` adds access tokens to
+it. The code follows the path of a request: routing by Host, error pages, the request to the replica, and the
+response.
 
-- What a request means is decided by its Host alone. What is not clearly a name of ours is refused, so that a foreign web page whose
-  name points at this computer (DNS rebinding) never reaches a service.
-- A contributed door tells nothing about the inside of the group, nor whether a private service exists.
-- Every request ends in an answer, at the latest when its patience is over.
-- At the member's own door, too, everybody but the member reaches public services only, as nobody: other users of this computer, and
-  what pages of other sites make the member's browser send, unless the service lists their origin.
-- No `X-Colla-*` or `X-Forwarded-*` of a client reaches a replica, in any spelling that a program might take for it.
-- An answer that ends early is never ended cleanly towards the client, so that nobody takes it for whole. A slow client slows the
-  replica down instead of filling memory.
-- On notices of our own everything from outside is escaped; they run no script and load nothing.
+Invariants:
+- Routing depends only on the Host header. Unknown hosts are rejected, so a foreign web page whose name
+  resolves to this machine (DNS rebinding) never reaches a service.
+- A contributed listener reveals nothing about the group, not even whether a private service exists.
+- Every request gets a response, at the latest when its timeout expires.
+- On the private listener, everyone except the member is anonymous and reaches only public services. That
+  includes other local users, and cross-site requests from the member's browser unless the service allows
+  their origin.
+- No `X-Colla-*` or `X-Forwarded-*` header from a client reaches a replica, in any spelling that a program
+  might accept.
+- A truncated response is never ended cleanly, so the client cannot mistake it for a complete one. A slow
+  client causes backpressure on the replica instead of filling memory.
+- The gateway's own pages escape all external input, run no scripts and load no resources.
 """
 
 from __future__ import annotations
@@ -81,36 +85,39 @@ _LOOPBACK = frozenset(("localhost", "127.0.0.1", "[::1]"))
 
 
 class FrontPage(msgspec.Struct, frozen=True):
-    """The request names this computer, no service."""
+    """A Host header that names this machine itself, not a service."""
 
 
 class ByName(msgspec.Struct, frozen=True):
-    """The request names a service as `Resolver.locate` understands it."""
+    """A Host header that names a service, in the form that `Resolver.locate` accepts."""
 
     host_name: str
 
 
 class ByDomain(msgspec.Struct, frozen=True):
-    """The request names a domain that a public service may claim."""
+    """A Host header that names a custom domain, which a public service may have claimed."""
 
     domain: str
 
 
 class Foreign(msgspec.Struct, frozen=True):
-    """The request names something that is not ours."""
+    """A Host header that names a host that this gateway does not serve."""
 
     host: str
 
 
 class Malformed(msgspec.Struct, frozen=True):
-    """No, several, or mangled names."""
+    """A Host header that is missing, repeated or invalid."""
 
 
 Meaning = FrontPage | ByName | ByDomain | Foreign | Malformed
 
 
 def split_host(value: str) -> tuple[str, str] | None:
-    """The name (lower case, without a final dot) and the port ("" if none) of a Host header; None if mangled."""
+    """Split a Host header into its name and port, or return None if it is malformed.
+
+    The name is in lowercase and has no trailing dot. The port is "" if the header has none.
+    """
     match = _HOST.fullmatch(value.strip())
     if match is None or len(match[1]) > HOST_CHARACTERS_MAX + 1:
         return None
@@ -123,10 +130,12 @@ def split_host(value: str) -> tuple[str, str] | None:
 def meaning(
     hosts: list[str], *, public_only: bool = False, suffixes: tuple[str, ...] = LOCAL_SUFFIXES
 ) -> Meaning:
-    """What the Host headers of one request mean.
+    """Return how to route a request, given the values of its Host headers.
 
-    A member's own gateway (`public_only` false) knows names below `suffixes` and its own loopback names. A
-    contributed one also takes bare names (`http://blog/` on a LAN) and anything that may be a domain.
+    Args:
+        public_only: False for the private listener, which accepts only loopback names and names under
+            `suffixes`. True for a contributed listener, which also accepts bare names (`http://blog/` on a
+            LAN) and custom domains.
     """
     split = split_host(hosts[0]) if len(hosts) == 1 else None
     if split is None:
@@ -144,7 +153,7 @@ def meaning(
     return ByDomain(name) if "." in name else ByName(name)
 
 
-# -- what the gateway says by itself
+# -- the gateway's own pages
 
 PAGE_HEADERS = {
     "Cache-Control": "no-store",
@@ -167,7 +176,7 @@ color:var(--soft)}
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """What the gateway says instead of a service. `code` is for programs, the rest for people."""
+    """An error that the gateway returns in place of a service's response. `code` is a stable identifier."""
 
     status: int
     code: str
@@ -179,44 +188,47 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 def public_front_page() -> str:
-    """What a contributed gateway shows to strangers: nothing about the group."""
+    """Return the HTML front page of a contributed listener, which reveals nothing about the group."""
     return framed(
         "Gateway",
-        "<h1>A gateway of a group</h1><p>This computer passes on public services. Ask for one by its name.</p>",
+        "<h1>colla gateway</h1><p>This node serves a group's public services. Open a service by its host name.</p>",
     )
 
 
 def notice_page(notice: Notice, reload: bool = False) -> str:
-    """A notice as HTML; `reload` makes the page load itself again after the notice's `retry_after_s`."""
+    """Render an error as HTML. With `reload`, the page refreshes itself after the error's `retry_after_s`."""
     body = f"<h1>{escape(notice.title)}</h1><p>{escape(notice.text)}</p>"
     if notice.hint:
         body += f"<p>{escape(notice.hint)}</p>"
     if notice.details:
         lines = "".join(f"<p><code>{escape(_visible(line))}</code></p>" for line in notice.details)
-        body += f"<details><summary>What was tried</summary>{lines}</details>"
+        body += f"<details><summary>Failed attempts</summary>{lines}</details>"
     return framed(notice.title, body, notice.retry_after_s if reload else None)
 
 
 def notice_text(notice: Notice) -> str:
-    """A notice for terminals and programs that want no HTML."""
+    """Render an error as plain text, for clients that do not accept HTML."""
     parts = [notice.title, notice.text, notice.hint, *("- " + _visible(line) for line in notice.details)]
     return "\n".join(part for part in parts if part) + "\n"
 
 
 def notice_json(notice: Notice) -> str:
-    """A notice as the project's JSON errors look."""
+    """Render an error as JSON with `code`, `message` and `hint`, like the errors of the local API."""
     return json.dumps({"code": notice.code, "message": f"{notice.title}: {notice.text}", "hint": notice.hint})
 
 
 def _visible(text: str) -> str:
-    """Without control and direction characters, which could disguise what is shown."""
+    """Replace control and bidirectional characters, which could disguise the displayed text."""
     return "".join(
         character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
     )
 
 
 def framed(title: str, body: str, reload_s: int | None = None) -> str:
-    """A whole page of ours around `body`, which is HTML."""
+    """Return a complete HTML page around the HTML fragment `body`.
+
+    It refreshes after `reload_s`, if given.
+    """
     reload = f'<meta http-equiv="refresh" content="{reload_s}">' if reload_s else ""
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
@@ -231,89 +243,92 @@ RETRY_AFTER_S = 2
 HOST_MALFORMED = Notice(
     400,
     "host_malformed",
-    "Not understood",
-    "The request does not say clearly which service it is for.",
+    "Invalid Host header",
+    "The Host header is missing, repeated or malformed, so the request cannot be routed to a service.",
     "Send exactly one Host header, such as SERVICE.localhost.",
 )
 NOT_LET_IN = Notice(
     403,
     "login_required",
-    "This door is somebody's own",
-    "Only programs of the member who runs this computer's node, and browsers that the member let in, pass here.",
-    "If that is you: `colla dashboard --login` prints an address that lets this browser in.",
+    "Login required",
+    "This address is private to the user who runs this node, and this browser or program is not logged in.",
+    "If you are that user, run `colla dashboard --login` and open the link that it prints.",
 )
 MADE_ELSEWHERE = Notice(
     403,
     "cross_site_request",
-    "Another site asked for this",
-    "A page of another site made this browser ask. It gets nothing of what is the group's own.",
-    "Open the service by its own address. Its owner can let pages of that site in: `allowed_origins` in colla.toml.",
+    "Cross-site request blocked",
+    "A page from another site sent this request. Other sites cannot access the group's private services.",
+    "Open the service at its own address. To allow that site, the owner can add it to `allowed_origins` in colla.toml.",
 )
 UPLOAD_FAILED = Notice(
-    408, "upload_failed", "Nothing was sent", "The rest of the request did not arrive.", "Send it again."
+    408, "upload_failed", "Upload incomplete", "The request body did not arrive completely.", "Send the request again."
 )
 
 
 def foreign(host: str) -> Notice:
-    """For a Host that is not ours."""
+    """Return the 421 error for a Host that this gateway does not serve."""
     return Notice(
         421,
         "host_foreign",
-        "Not the address of a service",
-        f"This is a gateway, and {host} is not one of its names.",
+        "Unknown host",
+        f"This gateway does not serve the host {host}.",
         "Open http://SERVICE.localhost at the gateway's port, or see its front page at http://localhost.",
     )
 
 
 def unknown(means: Meaning, services: Sequence[ListedService]) -> Notice:
-    """For a name that no service has; `services` may offer similar names."""
+    """Return the 404 error for an unknown service, with suggestions of similar names from `services`."""
     name = means.host_name if isinstance(means, ByName) else ""
     similar = difflib.get_close_matches(name, [service.host_name for service in services], n=3)
-    hint = f"Did you mean {' or '.join(similar)}?" if similar else "Look at its spelling."
+    hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check the spelling of the name."
     text = f"There is no service called {name} here." if name else "There is no such service here."
     return Notice(404, "service_unknown", "No such service", text, hint)
 
 
 def inactive(located: Located, tell: bool) -> Notice:
-    """For a service that its owner has not activated."""
-    hint = f"Its owner can start it: colla activate {located.name}" if tell else ""
-    return Notice(503, "service_inactive", f"{located.name} is not active", "It is not running now.", hint)
+    """Return the 503 error for a deactivated service. `show_details` adds the command that activates it."""
+    hint = f"Its owner can start it with: colla activate {located.name}" if tell else ""
+    return Notice(503, "service_inactive", f"{located.name} is not active", "The service is deactivated, so no replica is running.", hint)
 
 
 def undelivered(failure: Undelivered, tell: bool) -> Notice:
-    """For a request that no replica answered. `tell`: the reader may know what was tried."""
+    """Return the error for a request that no replica responded to.
+
+    `show_details` adds each attempt's failure.
+    """
     name = failure.located.name
     details = tuple(failure.reasons) if tell else ()
-    why = f"See what the group is doing about it: colla why {name}" if tell else ""
+    why = f"For details, run: colla why {name}" if tell else ""
     match failure.kind:
         case "no_replica":
-            text = "No replica of it is running yet. It is being started as soon as a computer takes it."
+            text = "No replica is running yet. One will start as soon as a node accepts the service."
             if tell and failure.located.notice:
                 text = failure.located.notice
-            title = f"{name} does not answer now" if failure.located.keeps else f"{name} is starting"
+            title = f"{name} is temporarily unavailable" if failure.located.keeps else f"{name} is starting"
             return Notice(503, failure.kind, title, text, why, (), RETRY_AFTER_S)
         case "all_failed":
-            text = "Its replicas could not be reached. The group is looking for a replacement."
-            return Notice(502, failure.kind, f"{name} does not answer", text, why, details, RETRY_AFTER_S)
+            text = "The service's replicas could not be reached. The group is looking for a replacement."
+            return Notice(502, failure.kind, f"{name} is not responding", text, why, details, RETRY_AFTER_S)
         case "timed_out":
-            text = "Its replicas took too long to answer."
-            return Notice(504, failure.kind, f"{name} does not answer", text, why, details, RETRY_AFTER_S)
+            text = "The service's replicas took too long to respond."
+            return Notice(504, failure.kind, f"{name} is not responding", text, why, details, RETRY_AFTER_S)
         case "interrupted":
-            text = "The replica broke off. What you sent may or may not have taken effect, so it was not repeated."
+            text = "The connection to the replica was lost. The request may or may not have taken effect, so it was not retried."
             if failure.located.keeps:
-                text = "What you sent is perhaps stored: no confirmation came, and it was not sent again."
+                text = "The write was not confirmed. It may or may not have been stored, so it was not retried."
             return Notice(
-                502, failure.kind, f"{name} broke off", text, "Look before you send it again.", details
+                502, failure.kind, f"The request to {name} was interrupted", text, "Check whether the request took effect before you send it again.", details
             )
         case _:
             assert_never(failure.kind)
 
 
 def response(request: web.BaseRequest, notice: Notice) -> web.Response:
-    """The notice in the form that the client asked for: a page, JSON, or plain text."""
+    """Return the error as HTML, JSON or plain text, depending on the request's Accept header."""
     accept = request.headers.get("Accept", "")
     if "text/html" in accept:
-        # Reloading by itself would send a form again; only what was merely looked at is looked at again.
+        # Refresh only GET requests, because a refresh would submit a form again.
         reloading = notice.retry_after_s is not None and request.method == "GET"
         answer = html(notice_page(notice, reload=reloading), notice.status)
     elif "application/json" in accept:
@@ -333,22 +348,24 @@ def response(request: web.BaseRequest, notice: Notice) -> web.Response:
 
 
 def html(page: str, status: int = 200) -> web.Response:
-    """A page of our own."""
+    """Return an HTML response with the security headers of the gateway's own pages."""
     return web.Response(text=page, content_type="text/html", status=status, headers=PAGE_HEADERS)
 
 
-# -- to the replica
+# -- the request to the replica
 
 BODY_KEPT_BYTES_MAX = 256 * 1024
-"""Bodies up to this size are held, so that the request can be given to another replica; larger ones are streamed."""
+"""Request bodies up to this size are buffered, so that they can be retried. Larger ones are streamed."""
 CLIENT_SILENCE_S = 60.0
-"""How long a client may pause within its request's body."""
+"""How long a client may pause while it sends a request body."""
 
 IDEMPOTENT = ONLY_READING | {"PUT", "DELETE"}
 CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
-"""With one of these a write that is repeated is answered by 412 although it was done: it is given to one replica only."""
+"""A write with one of these headers is never replayed, because the replay would get a 412 although the write
+succeeded.
+"""
 STAY_COOKIE = "colla-copy-"
-"""With a mark of the service: by it a visitor stays with one of several replicas of a program. No program sees it."""
+"""The name prefix of the sticky session cookie, which pins a client to a replica. Replicas never see it."""
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 
 _NEVER_PASSED_ON = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))
@@ -357,7 +374,7 @@ _ABSOLUTE_TARGET = re.compile(r"https?://([^/?#\s]+)(.*)", re.IGNORECASE)
 
 
 class Refused(Exception):
-    """The gateway answers by itself, with this notice."""
+    """The gateway rejects a request and responds with `error_page` instead of proxying it."""
 
     def __init__(self, notice: Notice) -> None:
         super().__init__(notice.code)
@@ -365,20 +382,21 @@ class Refused(Exception):
 
 
 def target_and_hosts(request: web.BaseRequest) -> tuple[str, list[str]]:
-    """What is asked for, and of whom: the origin-form target and every Host that the request names.
+    """Return the request's target in origin form (path and query), and all hosts that the request names.
 
-    Raises `Refused` on a method or a target that makes no sense here.
+    Raises:
+        GatewayRejectionError: The method is not allowed, or the target is malformed.
     """
     if request.method in REFUSED_METHODS:
         raise Refused(
-            Notice(405, "method_refused", "Not here", f"This gateway does not take {request.method}.")
+            Notice(405, "method_refused", "Method not allowed", f"This gateway does not accept {request.method} requests.")
         )
     target, hosts = request.raw_path, request.headers.getall("Host", [])
     if absolute := _ABSOLUTE_TARGET.fullmatch(target):
         rest = absolute[2]
         target, hosts = (rest if rest.startswith("/") else "/" + rest), [absolute[1]]
     if not _TARGET.fullmatch(target):
-        raise Refused(Notice(400, "target_malformed", "Not understood", "The request's target is malformed."))
+        raise Refused(Notice(400, "target_malformed", "Bad request", "The request's target is malformed."))
     return target, hosts
 
 
@@ -393,11 +411,17 @@ async def parcel_of(
     authorization: bool = True,
     home: str | None = None,
 ) -> Parcel:
-    """The request as replicas shall get it; reads its body when that is small.
+    """Convert a client's request into the request for replicas. A small body is read into memory.
 
-    `name` locates the service again, `proxied` says that the sender is a proxy whose forwarding headers count.
-    Without `authorization` that header was for the gateway, and stays here. `home` is where the program believes itself.
-    Raises `Refused`, or `UploadFailed` when the client breaks off.
+    Args:
+        name: The name used to look up the service's replicas again.
+        proxied: Whether the sender is a trusted proxy, whose forwarding headers are accepted.
+        authorization: Whether to forward the Authorization header. Pass False if it was meant for the
+            gateway.
+        base_url: The URL at which the program believes it is served, if URLs must be rewritten.
+    Raises:
+        GatewayRejectionError: The request has an unsupported Expect header.
+        UploadFailedError: The client stopped sending the body.
     """
     upgrade = wants_websocket(request)
     headers = _passed_on(request, host)
@@ -429,20 +453,24 @@ async def parcel_of(
 def _translation(request: web.BaseRequest, host: str, home: str) -> Translation | None:
     if home.endswith(f"://{host}"):
         return Translation(home, home) if home.startswith("https:") else None
-    # Anybody may claim the scheme: it shapes only the answer that they get themselves.
+    # Any client may claim a scheme, because that affects only its own response.
     scheme = "https" if request.headers.get("X-Forwarded-Proto") == "https" else "http"
     return Translation(home, f"{scheme}://{host.strip()}")
 
 
 def _is_repeatable(request: web.BaseRequest) -> bool:
-    """Whether a second replica answers as the first one would, even if that one has done already what is asked."""
+    """Return whether a second replica would respond the same way even if the first has executed the
+    request.
+    """
     writes = request.method in ("PUT", "DELETE")
     conditional = writes and any(name in request.headers for name in CONDITIONS)
     return request.method in IDEMPOTENT and not conditional
 
 
 def wants_websocket(request: web.BaseRequest) -> bool:
-    """Whether the client asks to switch to WebSocket, the one other protocol that is passed through."""
+    """Return whether the request is a WebSocket upgrade, the only protocol upgrade that the gateway
+    proxies.
+    """
     headers = request.headers
     return (
         "Upgrade" in headers
@@ -455,14 +483,16 @@ def wants_websocket(request: web.BaseRequest) -> bool:
 def made_by_another_site(
     method: str, headers: Mapping[str, str], host: str, origins: Sequence[str] = ()
 ) -> bool:
-    """Whether a browser sent this on behalf of a page of another site, other than by the person following a link.
+    """Return whether a browser sent the request for a page of another site (CSRF protection).
 
-    Any page in the web could otherwise act as the member. The page of another service is another site, too; those of `origins` are not.
+    Without this check, any web page could act as the member. Following a link does not count as cross-site.
+    The page of another service counts as another site, unless its origin is in `origins`.
     """
     origin = headers.get("Origin")
     if origin is not None:
         own = split_host(host)
-        # Each member's door has a port of its own choice: `http://NAME.localhost` is that service at this very door.
+        # Each member chooses their gateway's port, so `http://NAME.localhost` means that service on this
+        # listener's port.
         port = f":{own[1]}" if own is not None and own[1] else ""
         if any(origin == (one + port if one.endswith(".localhost") else one) for one in origins):
             return False
@@ -476,7 +506,7 @@ def made_by_another_site(
 
 
 def without_session(cookies: str) -> str:
-    """The value of a Cookie header as a program may see it."""
+    """Return a Cookie header's value without the gateway's login, access token and sticky session cookies."""
     each = (one.strip() for one in cookies.split(";"))
     return "; ".join(
         one for one in each if not one.startswith((SESSION_COOKIE + "=", PASS_COOKIE, STAY_COOKIE))
@@ -490,7 +520,8 @@ def _passed_on(request: web.BaseRequest, host: str) -> Headers:
         named = listed(",".join(request.headers.getall("Connection")))
     for name, value in request.headers.items():
         lowered = name.lower()
-        # An underscore is no hyphen here, but it is for CGI and WSGI programs; so names with one are dropped.
+        # CGI and WSGI programs treat an underscore like a hyphen, so header names with an underscore are
+        # dropped.
         if lowered in _NEVER_PASSED_ON or "_" in lowered or lowered in named:
             continue
         if lowered.startswith(("x-colla-", "x-forwarded-")):
@@ -514,12 +545,16 @@ def _forwarding(request: web.BaseRequest, host: str, proxied: bool) -> Headers:
 
 
 def _printable(value: str) -> str:
-    """A header value that can end neither the header nor the head."""
+    """Remove unprintable characters, so that the value cannot inject a header or end the head."""
     return "".join(character for character in value if character.isprintable())
 
 
 async def body_of(request: web.BaseRequest) -> tuple[bytes, Upload | None, tuple[str, str]]:
-    """The body if it is small, else what streams it, and the header that frames it."""
+    """Buffer a small request body, or prepare to stream a large one.
+
+    Returns:
+        The buffered body (empty if streamed), the uploader (None if buffered), and the framing header.
+    """
     await _continue(request)
     declared = request.headers.get("Content-Length")
     length = int(declared) if declared is not None else None
@@ -536,32 +571,32 @@ async def body_of(request: web.BaseRequest) -> tuple[bytes, Upload | None, tuple
 
 
 async def _continue(request: web.BaseRequest) -> None:
-    """Answer `Expect: 100-continue`, for which clients hold their body back."""
+    """Respond to `Expect: 100-continue`, which a client waits for before it sends its body."""
     expect = request.headers.get("Expect")
     if expect is None:
         return
     if expect.strip().lower() != "100-continue":
         raise Refused(
-            Notice(417, "expectation_unknown", "Not understood", "The request expects something unknown.")
+            Notice(417, "expectation_unknown", "Expectation failed", "The gateway supports only `Expect: 100-continue`.")
         )
     await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-    # aiohttp takes a response for begun once anything was sent; an interim answer is none.
+    # aiohttp considers the response started once any byte is written, but an interim response must not count.
     request.writer.output_size = 0
 
 
 async def _next_piece(request: web.BaseRequest) -> bytes:
-    """The next piece of the body, `b""` at its end. Raises `UploadFailed`."""
+    """Return the next chunk of the request body, or `b""` at its end. Raises `UploadFailedError`."""
     try:
         async with asyncio.timeout(CLIENT_SILENCE_S):
             return await request.content.readany()
     except TimeoutError:
         raise UploadFailed("the client stopped sending") from None
     except (ConnectionError, web.RequestPayloadError, HttpProcessingError) as error:
-        raise UploadFailed(f"the client broke off: {error}") from error
+        raise UploadFailed(f"the client's connection failed: {error}") from error
 
 
 def _streaming(request: web.BaseRequest, begun: list[bytes], length: int | None) -> Upload:
-    """An upload that sends what was read, then the rest as it comes: chunked, unless its length is known."""
+    """Return an uploader that sends `buffered` and then the rest of the body, chunked if `length` is None."""
 
     async def upload(write: Callable[[bytes], Awaitable[None]]) -> None:
         pieces, sent = begun, 0
@@ -572,26 +607,27 @@ def _streaming(request: web.BaseRequest, begun: list[bytes], length: int | None)
         if length is None:
             await write(b"0\r\n\r\n")
         elif sent != length:
-            raise UploadFailed("the client sent less than it announced")
+            raise UploadFailed("the body does not match its Content-Length")
 
     return upload
 
 
-# -- and back
+# -- the response to the client
 
 CLIENT_STALL_S = 120.0
-"""How long a client may take no more of a streamed answer before it is cut off."""
+"""How long a client may stop reading a streamed response before it is disconnected."""
 TUNNELLED_BYTES_MAX = 256 * 1024
-"""How much of what a WebSocket client sends is read ahead of the replica."""
+"""The most data from a WebSocket client that is buffered while the replica is not reading."""
 PIECE_BYTES = 64 * 1024
 
 
 async def give(
     request: web.BaseRequest, attempt: Attempt, extra: Headers, translation: Translation | None = None
 ) -> web.StreamResponse:
-    """Pass the answer on, with `extra` headers.
+    """Send the replica's response to the client, with the `extra` headers added.
 
-    When it breaks off midway the client's connection is closed, and `attempt.failure` says why if the replica did it.
+    If the response is cut short, the client's connection is closed. If the replica caused that,
+    `attempt.failure` holds the error.
     """
     head = attempt.head
     assert head is not None
@@ -600,7 +636,7 @@ async def give(
     if not any(name.lower() == "server" for name, _ in headers):
         headers.append(("Server", "colla"))
     if attempt.phase is Phase.WHOLE:
-        # The replica is free again before the client, however slow, has read a byte.
+        # Release the replica first, so that a slow client cannot occupy it.
         attempt.end()
         body = page(attempt.kept, last=True) if page else attempt.kept
         return web.Response(status=head.status, reason=head.reason, headers=headers, body=body)
@@ -609,7 +645,7 @@ async def give(
     response = web.StreamResponse(status=head.status, reason=head.reason, headers=headers)
     await response.prepare(request)
     if not request.content.at_eof():
-        # The answer came before the request was read to its end: this connection cannot carry another one.
+        # The response arrived before the request was fully read, so this connection cannot be reused.
         response.force_close()
     try:
         async for piece in attempt.pieces_from_now_on():
@@ -621,7 +657,7 @@ async def give(
 
 
 def _cut_off(request: web.BaseRequest, response: web.StreamResponse) -> None:
-    """Close the client's connection short of the answer's end, so that it cannot be taken for whole."""
+    """Close the client's connection abruptly, so that it cannot mistake the response for a complete one."""
     response.force_close()
     if request.transport is not None:
         request.transport.close()
@@ -632,17 +668,19 @@ async def _write(response: web.StreamResponse, piece: bytes) -> None:
         async with asyncio.timeout(CLIENT_STALL_S):
             await response.write(piece)
     except TimeoutError:
-        raise ConnectionResetError("the client takes no more") from None
+        raise ConnectionResetError("the client stopped reading") from None
 
 
 class _Switched(web.StreamResponse):
-    """A 101 after which raw bytes follow: no framing may be added to them."""
+    """A 101 response. Raw bytes follow it, so aiohttp must not add framing."""
 
     _length_check = False
 
 
 class _FromClient:
-    """What the client sends after the switch, fed by aiohttp as if this were its WebSocket parser."""
+    """Buffers the client's bytes after a protocol upgrade. aiohttp feeds it in place of a WebSocket
+    parser.
+    """
 
     def __init__(self, request: web.BaseRequest) -> None:
         self._protocol = request.protocol
@@ -666,7 +704,7 @@ class _FromClient:
         self._arrived.set()
 
     async def read(self) -> bytes:
-        """The next piece, `b""` at the end."""
+        """Return the next chunk, or `b""` at the end of the stream."""
         while not self._pieces:
             if self._ended:
                 return b""
@@ -710,71 +748,82 @@ async def _send(source: _FromClient, stream: ByteStream) -> None:
             await stream.write(piece)
         await stream.finish()
     except ConnectionError:
-        # Aborting makes the reading side, which answers for the whole, see it too.
+        # Aborting also wakes the reading side, which ends the whole exchange.
         await stream.abort()
 
 
 # -- the gateway
 
 CONNECTIONS_MAX = 2048
-"""Clients connected to one door at once, where the limit of open files allows as many."""
+"""The most concurrent clients per listener, if the limit of open files allows that many."""
 FILES_PER_CONNECTION = 8
-"""Two doors, two files for each connection, and as many again are left to the rest of the node."""
+"""The file descriptors budgeted per connection: two listeners, two files each, and as many for the rest of
+the node.
+"""
 CONNECTIONS_SHARE = 4
-"""One address may hold a quarter of a contributed door's connections, unless it is that of a proxy."""
+"""One IP address may use a quarter of a contributed listener's connections, unless it is a trusted proxy."""
 FIRST_HEAD_S = 10.0
-"""How long a new client may take until the head of its first request is whole."""
+"""The time within which a new client must send the head of its first request."""
 IDLE_CLIENT_S = 75.0
-"""How long a client may keep a connection open without completing the head of a request."""
+"""How long a client may keep a connection open without completing a request head."""
 LINGER_S = 1.0
-"""How long the rest of a request is still read and dropped when its answer came early."""
+"""How long the rest of a request is read and discarded after an early response."""
 SHUTDOWN_S = 2.0
 UNKNOWN_MAX = 1024
 UNKNOWN_S = 2.0
-"""How long a name that nobody knew is not asked for again."""
+"""How long a name that the group does not know is cached as unknown."""
 LOG_EVERY_S = 10.0
-"""The same failure is logged once in so many seconds, with the number of those in between."""
+"""A repeated failure is logged once per this interval, with the number of suppressed repeats."""
 QUESTIONS_MAX = 16
-"""How many names are asked of the group at once; others count as unknown until one is answered."""
+"""The most concurrent name lookups in the group.
+
+While at the limit, other uncached names count as unknown.
+"""
 LOOK_S = 5.0
 REDIRECTS_MAX = 4
-"""How long a front page is waited for to see its links, and how far it is followed."""
+"""The most redirects that are followed to fetch a service's front page and inspect its links."""
 
 ENTER_PATH = "/.colla/enter"
-"""Where a browser shows the code for which it gets a session. No program ever sees it."""
+"""The path at which a browser exchanges a login code for a session. It is never forwarded to a service."""
 
 _log = logging.getLogger(__name__)
 
 
 Page = Callable[[web.BaseRequest, str], Awaitable[web.StreamResponse]]
-"""What a member who asks for this computer itself is answered, at the own door; the text is what is asked for."""
+"""Handles the member's requests for `localhost` itself on the private listener.
+
+The string is the request target.
+"""
 
 
 class Door(msgspec.Struct, frozen=True):
-    """One address at which a gateway listens, and what it lets in."""
+    """The address of one gateway listener, and which requests it accepts."""
 
     address: str = LOOPBACK
     port: int = GATEWAY_PORT
     public_only: bool = False
-    """A contributed door: serves public services by name or domain, lists nothing."""
+    """Whether this is a contributed listener, which serves only public services and lists none."""
     suffixes: tuple[str, ...] = LOCAL_SUFFIXES
-    """What follows the name of a service in a Host: `localhost`, and any domain of the owner."""
+    """The domains under which service names are resolved: `localhost` and any domains of the node's owner."""
     proxies: tuple[str, ...] = ()
-    """Addresses of the owner's proxies, whose `X-Forwarded-*` headers are believed."""
+    """The addresses of trusted proxies, whose `X-Forwarded-*` headers are accepted."""
 
 
 class Counts(msgspec.Struct):
-    """What went through a gateway since it started."""
+    """The request counters of a gateway since it started."""
 
     requests: int = 0
     delivered: int = 0
     broken_off: int = 0
-    """Streamed answers that ended early because the replica did."""
+    """The number of streamed responses that the replica ended early."""
     undelivered: int = 0
 
 
 class Gateway:
-    """See the module. Make one per node, then open doors with `listen`."""
+    """An HTTP reverse proxy to the replicas of the group's services.
+
+    Create one per node, then call `listen`.
+    """
 
     def __init__(
         self,
@@ -796,12 +845,16 @@ class Gateway:
         self._logged: dict[str, tuple[float, int]] = {}
 
     async def listen(self, door: Door) -> int:
-        """Open a door; returns its port. Raises `CollaError` (`port_in_use`, `listener_not_loopback`, …) with what to do."""
+        """Open a listener and return its port.
+
+        Raises:
+            CollaError: `port_in_use`, `listener_not_loopback`, or another error that prevents listening.
+        """
         if not door.public_only and not is_loopback(door.address):
             raise CollaError(
                 "listener_not_loopback",
-                f"At {door.address} others could reach services that are not public.",
-                "Contribute a gateway instead, which serves public services only, or listen on 127.0.0.1.",
+                f"The private gateway cannot listen on {door.address}, because other machines could then reach private services.",
+                "Listen on 127.0.0.1, or contribute a gateway, which serves only public services.",
             )
         option = "--gateway" if door.public_only else "--gateway-port (`gateway_port` in settings.toml)"
         where = (door.address, door.port, "the gateway", option)
@@ -811,7 +864,7 @@ class Gateway:
         return int(listeners[0].getsockname()[1])
 
     async def close(self) -> None:
-        """Stop listening, give what is under way a moment, close everything."""
+        """Stop listening, give active requests `SHUTDOWN_S` to finish, and close all connections."""
         doors, self._clients = self._clients.values(), {}
         for listening in list(self._listeners):
             self._shut(listening)
@@ -821,7 +874,7 @@ class Gateway:
         await self._courier.close()
 
     async def _open(self, door: Door, listener: socket.socket) -> asyncio.Server:
-        """All listeners of one door share its bound on connections."""
+        """Start serving on a socket. All sockets with the same `config` share one connection limit."""
         clients = self._clients[door] = self._clients.get(door) or _Clients(
             door,
             functools.partial(self._handle, door),
@@ -842,7 +895,9 @@ class Gateway:
         listening.close()
 
     def _log_undelivered(self, what: str) -> None:
-        """Once in a while per kind: a service that is down is asked for many times a second."""
+        """Log a failed request, rate-limited per message, because a service that is down fails many per
+        second.
+        """
         now = asyncio.get_running_loop().time()
         quiet_since, count = self._logged.get(what, (float("-inf"), 0))
         if now - quiet_since < LOG_EVERY_S:
@@ -851,11 +906,11 @@ class Gateway:
         if len(self._logged) >= UNKNOWN_MAX:
             self._logged.clear()
         self._logged[what] = (now, 0)
-        more = f" ({count} more since the last such line)" if count else ""
-        _log.info("undelivered: %s%s", what.removesuffix(": "), more)
+        more = f" ({count} similar messages suppressed)" if count else ""
+        _log.info("request to a service failed: %s%s", what.removesuffix(": "), more)
 
     async def links_home(self, host_name: str) -> bool:
-        """Whether the service's front page, asked for as the member, is seen to name its home address in full."""
+        """Return whether the service's front page, fetched as the member, contains its absolute base URL."""
         located = self._resolver.locate(host_name)
         if located is None or not located.home or not located.locations:
             return False
@@ -863,11 +918,11 @@ class Gateway:
             async with asyncio.timeout(LOOK_S):
                 return links_to(located.home, await self._front_page_of(located, located.home))
         except (Undelivered, OSError) as error:
-            _log.debug("the front page of %s was not seen: %r", host_name, error)
+            _log.debug("could not fetch the front page of %s: %r", host_name, error)
             return False
 
     async def _front_page_of(self, located: Located, home: str) -> bytes:
-        """Its beginning. Raises `Undelivered`, `ConnectionError`."""
+        """Return the start of the service's front page. Raises `UpstreamError` or `ConnectionError`."""
         scheme, _, host = home.partition("://")
         target, headers = "/", [("Host", host), ("X-Forwarded-Proto", scheme), ("Accept", "text/html")]
         for _step in range(REDIRECTS_MAX):
@@ -933,7 +988,7 @@ class Gateway:
     async def _answer_otherwise(
         self, request: web.BaseRequest, target: str, host: str
     ) -> web.StreamResponse | None:
-        """For gateways at which not only the Host says what is meant; None where it does."""
+        """Let a subclass handle a request by other criteria than its Host. Return None to route by Host."""
         return None
 
     async def _carry(
@@ -959,20 +1014,22 @@ class Gateway:
         finally:
             attempt.end()
 
-    # -- who asks at the member's own door
+    # -- authentication on the private listener
 
     def _stranger(
         self, door: Door, request: web.BaseRequest, host: str, origins: Sequence[str] = ()
     ) -> Notice | None:
-        """Why this is not the member's own request; None when it is."""
+        """Return None if the request is the member's own, and otherwise the error that explains why not."""
         if made_by_another_site(request.method, request.headers, host, origins):
             return MADE_ELSEWHERE
-        # A proxy's visitors all come from the proxy's process, whoever runs that.
+        # All clients of a proxy appear as the proxy's process, which may run as the member.
         proxied = (request.remote or "") in door.proxies
         return None if not proxied and self.keeper.is_member(request, _host_name(host)) else NOT_LET_IN
 
     def _enter(self, request: web.BaseRequest, host: str, stranger: Notice | None) -> web.Response:
-        """Give a browser that shows a code, or has a session here, one for this host; then lead it to the service `to`."""
+        """Create a session for a browser that has a login code or a session, and redirect it to the service
+        `to`.
+        """
         if stranger is MADE_ELSEWHERE:
             raise Refused(stranger)
         query = request.rel_url.query
@@ -981,7 +1038,7 @@ class Gateway:
         name = query.get("to", "")
         there = "/"
         if name and all(_LABEL.fullmatch(label) for label in name.split(".")):
-            # The service's scripts can see that address: no code where none is needed.
+            # The service's scripts can read this URL, so include a login code only if one is needed.
             way = "/" if self.keeper.runs_as_member(request) else f"{ENTER_PATH}?code={self.keeper.code()}"
             there = self._address(request, name + ".localhost") + way
         answer = web.Response(status=303, headers={**PAGE_HEADERS, "Location": there})
@@ -989,7 +1046,9 @@ class Gateway:
         return answer
 
     def _entrance(self, request: web.BaseRequest, means: Meaning) -> web.Response | None:
-        """A browser without a session for a service may have one for `localhost`, which gets it one for the service."""
+        """Redirect a browser to `localhost`, where an existing session can get it a session for the
+        service.
+        """
         looks = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
         if not looks or not isinstance(means, ByName):
             return None
@@ -998,18 +1057,21 @@ class Gateway:
 
     @staticmethod
     def _address(request: web.BaseRequest, host: str) -> str:
-        """The address of a name of ours at the door through which this request came."""
+        """Return the URL of `host` on the port at which the request arrived."""
         assert request.transport is not None
         return f"http://{host}:{request.transport.get_extra_info('sockname')[1]}"
 
-    # -- which service
+    # -- service lookup
 
     async def _find(
         self, door: Door, means: ByName | ByDomain, stranger: Notice | None
     ) -> tuple[Located, str]:
-        """The service that is meant, and the name by which it can be located again. Raises `Refused`.
+        """Return the requested service, and the name used to look it up again.
 
-        To a `stranger` at the member's own door what is private looks like what is not there.
+        If `denial` is set, a private service looks the same as one that does not exist.
+
+        Raises:
+            GatewayRejectionError: The service is unknown, inactive or not accessible.
         """
         match means:
             case ByName(host_name):
@@ -1030,7 +1092,7 @@ class Gateway:
         return located, name
 
     async def _ask_group(self, host_name: str) -> Located | None:
-        """Ask for a name that is not cached; a name that was unknown a moment ago is not asked for again."""
+        """Look up an uncached name in the group. Unknown names are cached for `NEGATIVE_CACHE_S`."""
         now = asyncio.get_running_loop().time()
         if self._unknown.get(host_name, 0.0) > now or self._questions >= QUESTIONS_MAX:
             return None
@@ -1048,7 +1110,7 @@ class Gateway:
 
 
 def _host_name(host: str) -> str:
-    """The name in a Host header that has been understood."""
+    """Return the name in a Host header that has already been validated."""
     split = split_host(host)
     return split[0] if split is not None else ""
 
@@ -1059,7 +1121,11 @@ def _meaning(door: Door, hosts: tuple[str, ...]) -> Meaning:
 
 
 class _Clients(web.Server):
-    """The connections of one door. Whoever has not asked anything yet makes room for others, and has `FIRST_HEAD_S`."""
+    """The HTTP server for one listener, with connection limits.
+
+    A client must send its first request within `FIRST_REQUEST_TIMEOUT_S`. Until then, it is evicted if the
+    listener is full.
+    """
 
     def __init__(
         self, door: Door, handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], **options: Any
@@ -1080,7 +1146,10 @@ class _Clients(web.Server):
         self._addresses: dict[web.RequestHandler, str] = {}
 
     def next(self) -> asyncio.Protocol:
-        """Who takes the next connection."""
+        """Return the protocol for a new connection.
+
+        At the limit, evict a silent client or reject the new one.
+        """
         if len(self._addresses) >= self._at_once_max:
             if not self._silent:
                 return _Full()
@@ -1088,7 +1157,7 @@ class _Clients(web.Server):
         return self()
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """Count it, and give it its time."""
+        """Count the connection against its address's limit, and start the timer for its first request."""
         super().connection_made(handler, transport)
         address = str((transport.get_extra_info("peername") or ("",))[0])
         self._addresses[handler] = address
@@ -1100,7 +1169,7 @@ class _Clients(web.Server):
             self._cut_off(handler)
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        """Forget it."""
+        """Cancel the connection's timer and stop counting it."""
         super().connection_lost(handler, exc)
         self._hear(handler)
         address = self._addresses.pop(handler, None)
@@ -1121,12 +1190,15 @@ class _Clients(web.Server):
 
 
 class _Full(asyncio.Protocol):
-    """Closes a connection that is one too many."""
+    """Closes a connection that exceeds the listener's limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
 def stay_cookie(service: bytes) -> str:
-    """Its name for one service: to a browser the ports of an address share their cookies, and each is another service."""
+    """Return the name of a service's sticky session cookie.
+
+    Each service needs its own name, because browsers share cookies among all ports of a host.
+    """
     return STAY_COOKIE + digest(service)[:4].hex()

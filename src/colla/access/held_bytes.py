@@ -1,11 +1,16 @@
-"""Held bytes: what a program that keeps data says leaves only when all that it had committed by then is on enough seats.
+"""The output gate, which delays a stateful replica's output until its earlier writes are replicated.
 
-Nothing here knows a protocol, so it holds for HTTP, WebSocket and raw TCP alike, and for what a program says to other services.
-Source: Remus (NSDI 2008), output commit. Invariants:
+The gate works on bytes, so it covers HTTP, WebSocket, raw TCP and the replica's calls to other services
+alike.
 
-- Confirmation of a piece is asked for after it was read, and pieces leave in order. The end of a stream is held too: it may say "done".
-- Once a confirmation has failed, nothing more leaves.
-- Up to `AHEAD_MAX` pieces wait at once, so that a download beside other people's writes does not take a round trip for each.
+Invariants:
+- Replication is awaited after a chunk is read, and chunks leave in order. The end of the stream is delayed
+  too, because it may signal success.
+- After one wait for replication fails, no more output leaves.
+- Up to `PENDING_CHUNKS_MAX` chunks wait concurrently, so a download during other clients' writes does not
+  cost a round trip per chunk.
+
+Source: output commit (Remus, NSDI 2008).
 """
 
 from __future__ import annotations
@@ -21,9 +26,12 @@ AHEAD_MAX = 16
 
 
 class Held:
-    """A `ByteStream` to a program.
+    """A `ByteStream` to a replica that delays the replica's output until its earlier writes are replicated.
 
-    `confirmed` returns when what it has committed is safe, or raises `CollaError`; `closed` says why nothing may reach it, or "".
+    Args:
+        program: The underlying stream to the replica.
+        wait_replicated: Returns when all writes so far are replicated, or raises `CollaError`.
+        get_closed_reason: Returns why the replica must not receive input, or "" if it may.
     """
 
     def __init__(
@@ -32,7 +40,7 @@ class Held:
         self._program, self._confirmed, self._closed = program, confirmed, closed
         self._room = asyncio.Semaphore(AHEAD_MAX)
         self._waiting: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue()
-        """Pieces in order, each given when it may leave; None is the end."""
+        """One task per chunk, in order, which finishes when the chunk may leave. None marks the end."""
         self._reading: asyncio.Task[None] | None = None
         self._next: asyncio.Task[bytes] | None = None
         self._free = b""
@@ -54,7 +62,8 @@ class Held:
         self._reading = self._reading or asyncio.create_task(self._read_ahead())
         piece = await self._waiting.get()
         self._demand_open()
-        # Most ends are never read, and each question may cost the program a cut.
+        # Wait for the end of the stream only on demand. It is rarely read, and each wait may force a
+        # consistency point.
         self._next = piece or asyncio.create_task(self._release(b""))
         await asyncio.wait([self._next])
         self._demand_open()
@@ -93,7 +102,7 @@ class Held:
         left = [self._waiting.get_nowait() for _ in range(self._waiting.qsize())]
         for task in filter(None, (self._reading, self._next, *left)):
             if not task.cancel() and not task.cancelled():
-                task.exception()  # Nobody is left to be told.
+                task.exception()  # Mark the exception as retrieved, because no reader is left to receive it.
         self._waiting.put_nowait(None)
         await self._program.abort()
 

@@ -1,12 +1,17 @@
-"""A contributed gateway as the phones in its house see it: a front page that takes a pass, and a port for each service (decision 0043).
+"""The LAN gateway, which lets devices without a node use services with an access token (decision 0043).
 
-A phone knows no name of ours, and programs want the root of an address for themselves: so the port says which service is meant. Invariants:
+A phone cannot resolve colla's host names, and programs expect to be served at the root path. Each service
+therefore gets its own port, and a front page accepts the token and lists the services.
 
-- Ports of services are open on addresses of a home network only, and only while a pass opens their service.
-- Without a pass that counts, nothing names the group or a service; wrong, expired and revoked ones are answered alike.
-- A pass counts from a home network, or through a proxy on this computer that says it spoke HTTPS. No program sees its password.
-- What a page of another origin sends is refused. Over plain HTTP browsers say `Origin` and nothing else: a cookie without it only reads.
-- What is under way when a pass ends is cut off at the next `tend`.
+Invariants:
+- A service's port is open only on LAN addresses, and only while some token grants access to the service.
+- Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
+  same response.
+- A token is accepted only from the LAN, or through a proxy on this machine that reports HTTPS. Replicas never
+  see its password.
+- Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
+  but without `Origin` may only read.
+- When a token expires or is revoked, its active requests are aborted by the next `reconcile`.
 """
 
 from __future__ import annotations
@@ -50,25 +55,28 @@ from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 
 HOME = "home"
-"""As the address of a door: those that this computer has in home networks, whichever they are at the time."""
+"""The listener address that stands for all current LAN addresses of this machine."""
 LOCAL_NAME = "colla.local"
 PASS_PATH = "/.colla/pass"
-"""Where a browser shows a pass; a link has the password behind `#`, which browsers do not send."""
+"""The path at which a browser submits a token.
+
+Links carry the password after `#`, which browsers do not send.
+"""
 SERVICE_PORTS_MAX = 128
 
 PASS_NEEDED = Notice(
     401,
     "token_required",
-    "This needs a pass",
-    "None was shown that counts here. It may have expired, or was taken back.",
-    "A member gives one with `colla token create`. Its password goes with any user name.",
+    "Access token required",
+    "The request has no valid access token. The token may have expired or been revoked.",
+    "A member can create one with `colla token create`. Use its password with any user name.",
 )
 NOT_AT_HOME = Notice(
     403,
     "outside_lan",
-    "Not from outside",
-    "On its way through the Internet anybody could read a pass.",
-    "Use the network of the house, or an address with https.",
+    "Not available outside the LAN",
+    "Over plain HTTP on the Internet, anyone could read the access token.",
+    "Connect to the gateway's LAN, or use an https address.",
 )
 
 _PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
@@ -83,13 +91,11 @@ _STYLE = """<style>ul{list-style:none;padding:0}label{display:block;margin-top:1
 li a,input,button{display:block;width:100%;margin:.6rem 0;padding:.9rem 1.1rem;font:inherit;color:inherit;background:none;
 border:1px solid var(--soft);border-radius:.8rem;text-decoration:none;overflow-wrap:anywhere}li a,button{font-weight:600}
 button{background:var(--ink);color:var(--page)}</style>"""
-_FORM = f"""<form method="post" action="{PASS_PATH}"><label>Password of the pass
-<input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>
-<button>Come in</button></form><script>{_SCRIPT}</script>"""
+_FORM = f"""<form method="post" action="{PASS_PATH}"><label>Access token password\n<input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>\n<button>Log in</button></form><script>{_SCRIPT}</script>"""
 _HEADERS = PAGE_HEADERS | {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'self'; "
     f"script-src 'sha256-{b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}'",
-    # Without any referrer a form's `Origin` is "null".
+    # With `no-referrer`, a form's `Origin` header would be "null".
     "Referrer-Policy": "same-origin",
     "Server": "colla",
 }
@@ -97,7 +103,7 @@ _FORWARDED = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """Who showed a pass that counts. No `services`: all."""
+    """The holder of a valid access token. If `services` is empty, the token grants access to all services."""
 
     name: str
     group: str
@@ -105,27 +111,31 @@ class Holder(msgspec.Struct, frozen=True):
     expires_s: float
 
     def may_use(self, service: ServiceId) -> bool:
+        """Return whether the token grants access to `service`."""
         return not self.services or service in self.services
 
 
 class KnownPasses(Protocol):
-    """What the node knows of passes now, without asking anybody."""
+    """Read access to the node's local records of access tokens. No method uses the network."""
 
     def holder(self, password: str) -> Holder | None:
-        """None unless the pass counts."""
+        """Return the holder of the token with this password, or None if the token is not valid."""
         ...
 
     def showing(self, password: str, service: ServiceId) -> ForPass:
-        """What the serving node is shown instead of the password."""
+        """Return the credential that is sent to the replica's node in place of the password."""
         ...
 
     def opened(self) -> dict[ServiceId, str]:
-        """The services that some pass opens, with the names that locate them."""
+        """Return the services that any valid token may access, as service ID -> host name."""
         ...
 
 
 class HouseGateway(Gateway):
-    """A gateway with one contributed door, which `open` opens; whoever made it calls `tend` every few seconds, never twice at once."""
+    """A gateway with one contributed listener that accepts access tokens from devices on the LAN.
+
+    Call `open` once, and then `reconcile` every few seconds, never concurrently.
+    """
 
     def __init__(
         self, resolver: Resolver, tunnels: Tunnels, rng: Random, door: Door, passes: KnownPasses
@@ -133,9 +143,9 @@ class HouseGateway(Gateway):
         super().__init__(resolver, tunnels, rng)
         self.door = door
         self.ips: tuple[str, ...] = ()
-        """Where phones reach the door."""
+        """The LAN addresses at which devices can reach the gateway."""
         self._passes = passes
-        # Cookies know no ports, and the computer may have doors of other groups.
+        # Cookies are shared among ports, and this machine may run gateways for other groups.
         self._cookie = f"{PASS_COOKIE}{door.port}"
         self._names: dict[ServiceId, str] = {}
         self._listening: dict[tuple[str, ServiceId | None], asyncio.Server] = {}
@@ -143,13 +153,22 @@ class HouseGateway(Gateway):
         self._under_way: dict[asyncio.Transport, str] = {}
 
     async def open(self, home_ips: Sequence[str]) -> None:
-        """Raises `CollaError` as `listen`."""
+        """Open the front page and the service ports on this machine's LAN addresses.
+
+        Raises:
+            CollaError: A port could not be opened.
+        """
         if self.door.address != HOME:
             await self.listen(self.door)
         await self.tend(home_ips)
 
     async def tend(self, home_ips: Sequence[str]) -> None:
-        """Follow the passes and this computer's addresses. Raises `CollaError` for a port that stays shut, when the rest is done."""
+        """Open and close ports to match the current tokens and `lan_ips`, and abort requests with invalid
+        tokens.
+
+        Raises:
+            CollaError: A port could not be opened. All other changes have been applied.
+        """
         ended = {one for one in set(self._under_way.values()) if self._passes.holder(one) is None}
         for transport, password in self._under_way.items():
             if password in ended:
@@ -180,7 +199,7 @@ class HouseGateway(Gateway):
         self._listening[ip, service] = await self._open(self.door, listener)
 
     def addresses(self, holder: Holder, ip: str) -> dict[str, str]:
-        """Where the holder finds each service, by its name."""
+        """Return the URLs at `ip` of the services that `holder` may use, by service name."""
         here = [
             (one, port) for (at, port), one in self._served_at.items() if at == ip and holder.may_use(one)
         ]
@@ -200,7 +219,7 @@ class HouseGateway(Gateway):
         if not _came_safely(request):
             raise Refused(NOT_AT_HOME)
         if by_local_name:
-            # Any device may answer to that name: it gets no cookie.
+            # Any device can claim this mDNS name, so redirect to the IP address before setting a cookie.
             return web.Response(status=307, headers=_HEADERS | {"Location": f"http://{ip}:{port}/"})
         if target == PASS_PATH:
             return await self._take_pass(request, host)
@@ -223,7 +242,7 @@ class HouseGateway(Gateway):
     async def _serve(
         self, request: web.BaseRequest, target: str, host: str, service: ServiceId, password: str, typed: bool
     ) -> web.StreamResponse:
-        """`typed`: the password came by Basic authentication, not as a cookie."""
+        """Proxy an authenticated request to `service`, after checking that it is not cross-site."""
         name, transport = self._names[service], request.transport
         located = self._resolver.locate(name)
         if located is None or located.service != service or transport is None:
@@ -234,7 +253,8 @@ class HouseGateway(Gateway):
             raise Refused(MADE_ELSEWHERE)
         if not located.active:
             raise Refused(inactive(located, tell=False))
-        # To a browser all ports of an address are one site: the page of another service could embed this, cookie and all.
+        # Browsers treat all ports of an address as one site, so another service's page could embed this one
+        # with its cookie.
         apart = [
             ("Cross-Origin-Resource-Policy", "same-origin"),
             ("Content-Security-Policy", "frame-ancestors 'self'"),
@@ -265,7 +285,7 @@ class HouseGateway(Gateway):
         password = parse_qs(body[:256].decode("latin-1")).get("password", [""])[0].replace(" ", "")
         holder = self._holder(password)
         if holder is None:
-            return _form(403, "That pass does not count: it is mistyped, has expired, or was taken back.")
+            return _form(403, "That access token is not valid. It may be mistyped, expired or revoked.")
         answer = web.Response(status=303, headers=_HEADERS | {"Location": "/"})
         left_s = int(holder.expires_s - time.time())
         answer.set_cookie(
@@ -279,13 +299,13 @@ class HouseGateway(Gateway):
         until = time.strftime("%d %B %Y", time.localtime(holder.expires_s))
         body = f"<p>For {escape(holder.name)}, until {until}.</p>"
         return _page(
-            200, holder.group, body + (f"<ul>{links}</ul>" if links else "<p>There is nothing here yet.</p>")
+            200, holder.group, body + (f"<ul>{links}</ul>" if links else "<p>No services are available yet.</p>")
         )
 
     def _pass_needed(self, request: web.BaseRequest) -> web.Response:
         had_one = self._cookie in request.cookies
         if request.method in ("GET", "POST") and "text/html" in request.headers.get("Accept", ""):
-            return _form(403, "Your pass has ended, or is not for this." if had_one else "")
+            return _form(403, "Your access token is no longer valid, or does not include this service." if had_one else "")
         answer = response(request, PASS_NEEDED)
         if not had_one:
             answer.headers["WWW-Authenticate"] = 'Basic realm="colla"'
@@ -293,7 +313,7 @@ class HouseGateway(Gateway):
 
 
 def _form(status: int, why: str = "") -> web.Response:
-    how = "Scan the code that a member of the group shows you, or type its password."
+    how = "Scan the QR code that a member of the group shows you, or enter the token's password."
     return _page(status, PASS_NEEDED.title, f"<p>{why} {how}</p>{_FORM}")
 
 
@@ -303,7 +323,7 @@ def _page(status: int, title: str, body: str) -> web.Response:
 
 
 def _basic_password(request: web.BaseRequest) -> str:
-    """Of RFC 7617; "" where there is none."""
+    """Return the password from HTTP Basic authentication (RFC 7617), or "" if there is none."""
     scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
     try:
         return b64decode(encoded).decode("latin-1").partition(":")[2] if scheme.lower() == "basic" else ""
@@ -312,7 +332,7 @@ def _basic_password(request: web.BaseRequest) -> str:
 
 
 def _by_https(request: web.BaseRequest) -> bool:
-    """Whether a proxy on this very computer says so."""
+    """Return whether the request comes from a proxy on this machine that reports HTTPS."""
     here = request.remote == request.get_extra_info("sockname", ("",))[0]
     return bool(here) and request.headers.get("X-Forwarded-Proto", "").lower() == "https"
 

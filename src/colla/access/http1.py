@@ -1,10 +1,14 @@
-"""HTTP/1.1 towards a replica, over any byte stream: the head of a request, the head and the body of an answer.
+"""The HTTP/1.1 client protocol for talking to a replica over any byte stream.
 
-Pure but for reading the stream. Source: RFC 9110 and RFC 9112; where the latter lets a recipient be lenient or
-strict, this is strict, because a replica and the gateway must never disagree on where an answer ends.
+The module does no I/O except reading that stream. Where the RFC lets a recipient choose, the parser is
+strict, because the replica and the gateway must never disagree on where a response ends.
 
-Invariants: every length is bounded; an answer that ended early is never taken for whole; bytes after the end of an
-answer make the connection unfit for another request.
+Invariants:
+- Every length is bounded.
+- A truncated response is never treated as complete.
+- A connection with extra bytes after a response is not reused.
+
+Source: RFC 9110 and RFC 9112.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_res
 
 HEAD_BYTES_MAX = 64 * 1024
 INTERIM_ANSWERS_MAX = 8
-"""How many 1xx answers are skipped before one that counts."""
+"""The most 1xx responses that are skipped before the final response."""
 PIECE_BYTES = 128 * 1024
 CHUNK_LINE_BYTES_MAX = 4 * 1024
 TRAILER_BYTES_MAX = 16 * 1024
@@ -36,7 +40,7 @@ HOP_BY_HOP = frozenset(
         "upgrade",
     )
 )
-"""Headers about one connection only (RFC 9110 section 7.6.1), which are never passed on."""
+"""The hop-by-hop headers (RFC 9110, section 7.6.1), which are never forwarded."""
 
 _DIGITS = re.compile(r"\d{1,18}", re.ASCII)
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?")
@@ -45,7 +49,7 @@ Headers = list[tuple[str, str]]
 
 
 class BrokenAnswer(ConnectionError):
-    """The answer ended early, or is no HTTP. `began` tells whether any byte of it had arrived."""
+    """A response is truncated or is not valid HTTP. `received_bytes` is true if any part of it arrived."""
 
     def __init__(self, message: str, began: bool = True) -> None:
         super().__init__(message)
@@ -53,7 +57,7 @@ class BrokenAnswer(ConnectionError):
 
 
 class Framing(Enum):
-    """How the end of a body is known."""
+    """How the end of an HTTP message body is determined."""
 
     NONE = auto()
     LENGTH = auto()
@@ -62,7 +66,10 @@ class Framing(Enum):
 
 
 class AnswerHead:
-    """The first part of an answer, understood. `headers` are those to pass on, in their order."""
+    """The parsed status line and headers of a replica's response.
+
+    `headers` holds those to forward, in order.
+    """
 
     __slots__ = (
         "content_type",
@@ -83,25 +90,28 @@ class AnswerHead:
         self.framing = Framing.UNTIL_END
         self.length: int | None = None
         self.reusable = False
-        """Whether the replica keeps the connection open for another request after this one."""
+        """Whether the replica keeps the connection open for another request."""
         self.keep_alive_s: float | None = None
-        """How long it says that it keeps it open, when it says so."""
+        """The idle timeout from the replica's Keep-Alive header, if it sent one."""
 
 
 def listed(value: str) -> list[str]:
-    """The members of a comma-separated header value, in lower case."""
+    """Return the items of a comma-separated header value, in lowercase."""
     return [part.strip().lower() for part in value.split(",")]
 
 
 def encode_request(method: str, target: str, headers: Iterable[tuple[str, str]]) -> bytes:
-    """The head of a request, with the blank line that ends it. The caller vouches for what it contains."""
+    """Encode a request head, including its final blank line. The caller must have validated the arguments."""
     return encode_head(f"{method} {target} HTTP/1.1", headers, "utf-8")
 
 
 def parse_head(raw: bytes, method: str) -> AnswerHead:
-    """Understand the head of an answer to a request by `method`, without its final blank line.
+    """Parse a response head, given without its final blank line.
 
-    Raises `BrokenAnswer` on anything malformed or ambiguous.
+    Args:
+        method: The method of the request, which affects whether the response has a body.
+    Raises:
+        BadResponseError: The head is malformed, or its framing is ambiguous.
     """
     try:
         parsed = parse_response_head(raw)
@@ -126,7 +136,9 @@ _TELLING = frozenset(
 
 
 def _understand(head: AnswerHead, is_1_1: bool, method: str, about: dict[str, list[str]]) -> None:
-    """Fill in framing, reuse and content type of `head`, and drop what must not be passed on."""
+    """Set the framing, reusability and content type of `head`, and drop headers that must not be
+    forwarded.
+    """
     connection = listed(",".join(about["connection"])) if "connection" in about else []
     head.reusable = "close" not in connection and (is_1_1 or "keep-alive" in connection)
     if connection:
@@ -149,12 +161,12 @@ def _understand(head: AnswerHead, is_1_1: bool, method: str, about: dict[str, li
 
 def _understand_framing(head: AnswerHead, method: str, encodings: list[str], lengths: list[str]) -> None:
     if encodings and lengths:
-        raise BrokenAnswer("the answer has both a length and a transfer encoding")
+        raise BrokenAnswer("the response has both Content-Length and Transfer-Encoding")
     length: int | None = None
     if lengths:
         different = dict.fromkeys(part for value in lengths for part in listed(value))
         if len(different) > 1 or not _DIGITS.fullmatch(next(iter(different))):
-            raise BrokenAnswer("the answer has a malformed length")
+            raise BrokenAnswer("the response has an invalid Content-Length")
         length = int(next(iter(different)))
         if len(lengths) > 1 or "," in lengths[0]:
             head.headers = [pair for pair in head.headers if pair[0].lower() != "content-length"]
@@ -163,7 +175,7 @@ def _understand_framing(head: AnswerHead, method: str, encodings: list[str], len
         head.framing = Framing.NONE
     elif encodings:
         if listed(",".join(encodings)) != ["chunked"]:
-            raise BrokenAnswer("the answer has an unknown transfer encoding")
+            raise BrokenAnswer("the response has an unsupported Transfer-Encoding")
         head.framing = Framing.CHUNKED
     elif length is not None:
         head.framing = Framing.LENGTH if length else Framing.NONE
@@ -174,7 +186,7 @@ def _understand_framing(head: AnswerHead, method: str, encodings: list[str], len
 
 
 class Conversation:
-    """The reading side of one connection to a replica: heads, bodies, and what came after them."""
+    """Reads HTTP responses from one connection to a replica."""
 
     __slots__ = ("_buffer", "_chunks", "_remaining", "complete", "head", "stream")
 
@@ -182,18 +194,23 @@ class Conversation:
         self.stream = stream
         self.head: AnswerHead | None = None
         self.complete = False
-        """Whether the body of the present answer has been read to its end."""
+        """Whether the body of the current response has been read completely."""
         self._buffer = b""
         self._remaining = 0
         self._chunks: ChunkedBody | None = None
 
     @property
     def reusable(self) -> bool:
-        """Whether another request may follow on this connection."""
+        """Whether the connection can be used for another request."""
         return self.complete and self.head is not None and self.head.reusable and not self._buffer
 
     async def read_head(self, method: str) -> AnswerHead:
-        """The head of the next answer that counts, interim ones skipped. Raises `BrokenAnswer`, `ConnectionError`."""
+        """Read the head of the next final or 101 response, skipping other 1xx responses.
+
+        Raises:
+            BadResponseError: The head is malformed or truncated.
+            ConnectionError: The stream failed.
+        """
         self.complete = False
         for _ in range(INTERIM_ANSWERS_MAX):
             head = parse_head(await self._raw_head(), method)
@@ -203,13 +220,13 @@ class Conversation:
                 self._chunks = ChunkedBody() if head.framing is Framing.CHUNKED else None
                 self.complete = head.framing is Framing.NONE
                 return head
-        raise BrokenAnswer("the replica sent one interim answer after another")
+        raise BrokenAnswer("the replica sent too many 1xx responses")
 
     async def _raw_head(self) -> bytes:
         buffer = self._buffer
         while (end := buffer.find(HEAD_END)) < 0:
             if len(buffer) > HEAD_BYTES_MAX:
-                raise BrokenAnswer("the head of the answer is too long")
+                raise BrokenAnswer("the response head is too long")
             data = await self.stream.read(PIECE_BYTES)
             if not data:
                 raise BrokenAnswer("the replica closed the connection", began=bool(buffer))
@@ -218,9 +235,12 @@ class Conversation:
         return buffer[:end]
 
     async def read_body(self) -> bytes:
-        """The next piece of the body, decoded; `b""` may also mean that nothing is ready: ask `complete`.
+        """Return the next decoded part of the body. The result can be empty before the end, so check
+        `complete`.
 
-        Raises `BrokenAnswer` when it ends early, `ConnectionError` when the stream breaks.
+        Raises:
+            BadResponseError: The body is truncated or malformed.
+            ConnectionError: The stream failed.
         """
         assert self.head is not None
         if self.complete:
@@ -232,7 +252,7 @@ class Conversation:
             self.complete = not data
             return data
         if not data:
-            raise BrokenAnswer("the answer ended early")
+            raise BrokenAnswer("the response was truncated")
         if self._chunks is not None:
             piece = self._chunks.feed(data)
             if self._chunks.done:
@@ -245,13 +265,16 @@ class Conversation:
         return data
 
     def take_buffer(self) -> bytes:
-        """What was read beyond the head: after a 101, the first bytes of the other protocol."""
+        """Remove and return the bytes read past the head.
+
+        After a 101 response, they belong to the new protocol.
+        """
         data, self._buffer = self._buffer, b""
         return data
 
 
 class ChunkedBody:
-    """Decodes the chunked transfer coding, piece by piece (RFC 9112 section 7.1). Trailers are dropped."""
+    """An incremental decoder for the chunked transfer coding (RFC 9112, section 7.1). It drops trailers."""
 
     __slots__ = ("_buffer", "_in_trailer", "_remaining", "_trailer_bytes", "done")
 
@@ -259,16 +282,20 @@ class ChunkedBody:
         self.done = False
         self._buffer = b""
         self._remaining = 0
-        """Bytes of the present chunk still to come, its final line break included; 0 before a size line."""
+        """The unread bytes of the current chunk, including its CRLF. It is 0 before a size line."""
         self._in_trailer = False
         self._trailer_bytes = 0
 
     def rest(self) -> bytes:
-        """What followed the end of the body."""
+        """Return the bytes that followed the end of the body."""
         return self._buffer
 
     def feed(self, data: bytes) -> bytes:
-        """Take in `data`, give out what it decodes to. Raises `BrokenAnswer`."""
+        """Consume `data` and return the body bytes that it decodes to.
+
+        Raises:
+            BadResponseError: The chunked encoding is malformed.
+        """
         data = self._buffer + data if self._buffer else data
         pieces: list[bytes] = []
         at = 0
@@ -281,7 +308,7 @@ class ChunkedBody:
             end = data.find(b"\r\n", at)
             if end < 0:
                 if len(data) - at > CHUNK_LINE_BYTES_MAX:
-                    raise BrokenAnswer("a chunk's first line is too long")
+                    raise BrokenAnswer("a chunk size line is too long")
                 break
             self._take_line(data[at:end])
             at = end + 2
@@ -297,7 +324,7 @@ class ChunkedBody:
             at += len(piece)
         if self._remaining == 2 and len(data) - at >= 2:
             if data[at : at + 2] != b"\r\n":
-                raise BrokenAnswer("a chunk does not end where it says")
+                raise BrokenAnswer("a chunk does not match its declared size")
             self._remaining = 0
             at += 2
         return at
@@ -311,7 +338,7 @@ class ChunkedBody:
             return
         match = _CHUNK_SIZE.fullmatch(line)
         if match is None:
-            raise BrokenAnswer("a malformed chunk size")
+            raise BrokenAnswer("a chunk size is malformed")
         size = int(match[1], 16)
         self._in_trailer = size == 0
         self._remaining = size + 2 if size else 0

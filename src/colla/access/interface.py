@@ -1,8 +1,8 @@
-"""What access needs from the node, the values that both exchange, and the local ports that it listens on.
+"""The interfaces through which the gateway uses the node, their value types, and helpers for listening.
 
-Only Protocols (`Resolver`, `Tunnels`, `ByteStream`) and frozen structs. Access never asks who may see a service or where it runs by any
-other way. Invariant: everything here is answered from soft information. A location is a hope, never a promise: whoever uses one must be
-ready for it to fail, and says so through `Resolver.report_failed`.
+The gateway learns where a service runs and who may access it only through `Resolver` and `TunnelOpener`.
+Their results come from soft state, so a location may be stale. Callers must expect it to fail, and report
+that with `Resolver.report_failed`.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, diges
 from colla.model.service import Port
 
 TunnelErrorCode = Literal[
-    "no_such_replica",  # the node answered: it runs no such replica (any more)
-    "endpoint_refused",  # the node answered: the replica's program does not accept connections
-    "refused",  # the node answered: it does not serve this caller
-    "malformed",  # one side did not understand the other
-    "unreachable",  # there is no link to that node now
-    "timed_out",  # nothing came back in time
+    "no_such_replica",  # The node does not run this replica (any longer).
+    "endpoint_refused",  # The replica's program does not accept connections.
+    "refused",  # The node denies access to this caller.
+    "malformed",  # One side sent an invalid message.
+    "unreachable",  # There is no link to the node.
+    "timed_out",  # No response arrived in time.
 ]
 
 
 class TunnelError(ConnectionError):
-    """A tunnel could not be opened: not one byte of the caller's data has reached the replica."""
+    """A tunnel to a replica could not be opened. None of the caller's data has reached the replica."""
 
     def __init__(self, code: TunnelErrorCode, message: str = "") -> None:
         super().__init__(message or code.replace("_", " "))
@@ -39,28 +39,28 @@ class TunnelError(ConnectionError):
 
 
 class ByteStream(Protocol):
-    """A reliable two-way stream of bytes whose two directions end independently.
+    """A reliable bidirectional byte stream whose two directions close independently, as in TCP.
 
-    One reader and one writer at a time. Every operation may raise `ConnectionError` once the stream is broken.
-    A cancelled `read` may lose bytes, so a stream is of no use after cancelling one.
+    It allows one reader and one writer at a time. Once it is broken, any operation may raise
+    `ConnectionError`. A canceled `read` may lose bytes, so the stream must not be used afterward.
     """
 
     async def read(self, at_most: int) -> bytes:
-        """The next 1 to `at_most` bytes; `b""` once the other side has finished, and ever after."""
+        """Return the next 1 to `max_bytes` bytes, or `b""` once the peer has finished sending."""
         ...
 
     async def write(self, data: bytes) -> None:
-        """Send all of `data`; returns when it is sent or buffered within the stream's bound."""
+        """Send all of `data`. Return when it is sent or fits in the stream's bounded buffer."""
         ...
 
     async def finish(self) -> None:
-        """End our direction, after everything written; the other direction goes on."""
+        """Close the sending direction after all written data (a half-close). Reading continues to work."""
         ...
 
     async def abort(self) -> None:
-        """Give up both directions at once. Never raises, and may be repeated.
+        """Close both directions at once. This never raises and may be called repeatedly.
 
-        Harmless after both have ended: what was written before `finish` still arrives.
+        After both directions have finished, it is harmless: data written before `finish` still arrives.
         """
         ...
 
@@ -69,77 +69,82 @@ PASS_BYTES_MAX = 768
 
 
 class ForNobody(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The opening node does not know who asks: that is good for public services only."""
+    """An unauthenticated caller, who may access only public services."""
 
 
 class ForItsMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The member asks whose node opens the tunnel."""
+    """The caller is the member who owns the node that opens the tunnel."""
 
 
 class ForPass(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Somebody without a node asks, and showed this pass."""
+    """A caller without a node, who authenticates with `proof` of an access token."""
 
     shown: Annotated[bytes, Meta(min_length=1, max_length=PASS_BYTES_MAX)]
 
 
 class ForService(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The program of a service asks, which the opening node runs."""
+    """The caller is a replica of `service` that runs on the node that opens the tunnel."""
 
     service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
 
 
 Asks = ForNobody | ForItsMember | ForPass | ForService
-"""For whom a node says that it asks. The serving node holds that against what the link proves."""
+"""The caller on whose behalf a node claims to act.
+
+The serving node checks it against the link's authenticated peer.
+"""
 NOBODY = ForNobody()
 ITS_MEMBER = ForItsMember()
 
 
 class ReplicaLocation(msgspec.Struct, frozen=True):
-    """Where one replica could be reached when this was made."""
+    """The last known location of one replica."""
 
     replica: ReplicaId
     node: NodeId
     node_name: str
     near: float
-    """How far away: estimated seconds for a round trip; 0 on this node. Lower is nearer."""
+    """The estimated round-trip time to the replica's node in seconds, or 0 if the replica is local."""
 
 
 class Located(msgspec.Struct, frozen=True):
-    """A service as a user agent knows it, with its live replicas, in any order."""
+    """The routing information of a service, with the locations of its running replicas in no fixed order."""
 
     service: ServiceId
     name: str
-    """For people: the short name, or `name--member` where the short one is held by another service."""
+    """The display name: the short name, or `name--member` if another service holds the short name."""
     group: str
     """The group's name."""
     locations: tuple[ReplicaLocation, ...]
     active: bool = True
     wanted: int = 1
-    """How many replicas its owner asked for."""
+    """The number of replicas that the owner requested."""
     public: bool = False
     notice: str = ""
-    """One sentence on what is missing, where the node knows it: shown on the page of a service without replicas."""
+    """One sentence on why no replica runs, if the node knows. The gateway's error page shows it."""
     raw: bool = False
     origins: tuple[str, ...] = ()
-    """Both as its specification says."""
+    """The origins that may send cross-site requests, from the service's specification."""
     remembers: bool = False
-    """Whether its replicas are programs, each with a memory of its own: then a visitor stays with one."""
+    """Whether the replicas are programs with their own in-memory state, so that clients need sticky
+    sessions.
+    """
     keeps: bool = False
-    """Whether it keeps data: then nothing that writes is ever repeated."""
+    """Whether the service has a volume. If so, requests that write are never retried."""
     home: str | None = None
-    """The address at which its program believes itself."""
+    """The URL at which the service's program believes it is served."""
     ports: tuple[Port, ...] = ()
-    """The ways into its containers."""
+    """The ports of the service's containers."""
     port: int | None = None
-    """The place among them of the one that was asked for, as `PORT.SERVICE`; None for its endpoint."""
+    """The index in `ports` of the port requested as `PORT.SERVICE`, or None for the main port."""
 
 
 class ListedService(msgspec.Struct, frozen=True):
-    """One line of the gateway's front page."""
+    """A summary of one service, for the gateway's list of services."""
 
     name: str
     host_name: str
-    """What `Resolver.locate` understands: the part of the address before `.localhost`."""
+    """The name that `Resolver.locate` accepts, which is the part of the host before `.localhost`."""
     running: int
     wanted: int
     active: bool
@@ -149,58 +154,70 @@ class ListedService(msgspec.Struct, frozen=True):
 
 
 class Resolver(Protocol):
-    """The user agent's knowledge of services and locations."""
+    """Service discovery for the gateway: maps names to services and their replica locations."""
 
     def locate(self, host_name: str) -> Located | None:
-        """The service called `SERVICE`, `SERVICE.GROUP` or `name--member`, from what is cached; None if unknown."""
+        """Return the service called `SERVICE`, `SERVICE.GROUP` or `name--member` from the cache, or None."""
         ...
 
     def locate_domain(self, domain: str) -> Located | None:
-        """The public service that serves this domain name (lower case, no port), from what is cached."""
+        """Return the public service for `domain` (in lowercase, without a port) from the cache, or None."""
         ...
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> Located | None:
-        """Ask the group, because nothing is cached or everything cached failed. Returns within `timeout_s`."""
+        """Query the group for a service, bypassing the cache.
+
+        Return within `timeout_s`, with None if not found.
+        """
         ...
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
-        """A hint: this location did not answer. May be called often; must return at once."""
+        """Report that a replica did not respond.
+
+        This hint may be sent often, so the method must not block.
+        """
         ...
 
     def services(self) -> Sequence[ListedService]:
-        """All existing services, for the front page of a member's own gateway."""
+        """Return all services of the group. Only the private listener may reveal them."""
         ...
 
 
 class Tunnels(Protocol):
-    """Opens streams to replicas, through the encrypted link or, on this very node, directly."""
+    """Opens byte streams to replicas, over the encrypted link to their node or directly if they are local."""
 
     async def open(
         self, node: NodeId, service: ServiceId, replica: ReplicaId, asks: Asks, port: int | None = None
     ) -> ByteStream:
-        """A stream to the replica's endpoint, or to the one of `Located.ports` at the place `port`, connected. Raises `TunnelError`.
+        """Return a connected stream to a replica. Canceling the call leaves nothing open.
 
-        May be cancelled at any time, and then leaves nothing open.
+        Args:
+            port: An index into `ResolvedService.ports`, or None for the replica's main port.
+        Raises:
+            TunnelError: The tunnel could not be opened.
         """
         ...
 
 
 GATEWAY_PORT = 8642
-"""The gateway's port when nothing else was set."""
+"""The gateway's default port."""
 LOOPBACK = "127.0.0.1"
 SERVICE_PORTS = range(20_000, 30_000)
-"""Below the ephemeral ports of all usual systems, so that outgoing connections do not take ours."""
+"""The range of per-service ports.
+
+It is below the usual ephemeral ports, so outgoing connections do not take them.
+"""
 BACKLOG = 512
 PORT_TRIES_MAX = 8
 
 
 def preferred_port(service: ServiceId) -> int:
-    """The loopback port that a service gets when it is free: always the same, so that bookmarks go on working."""
+    """Return the local port derived from a service's ID. It never changes, so that bookmarks keep working."""
     return SERVICE_PORTS[int.from_bytes(digest(service)[:8], "big") % len(SERVICE_PORTS)]
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only programs of this computer can connect to this address."""
+    """Return whether `address` is `localhost` or a loopback IP address."""
     if address == "localhost":
         return True
     try:
@@ -210,13 +227,16 @@ def is_loopback(address: str) -> bool:
 
 
 def listen(address: str, port: int, what: str, option: str = "--port") -> socket.socket:
-    """A listening TCP socket; `port` 0 takes any free one.
+    """Return a non-blocking listening TCP socket. Port 0 selects any free port.
 
-    Raises `CollaError` (`port_in_use`, `port_not_allowed`, `address_unknown`, `port_invalid`), which names `what`
-    wanted to listen and the `option` that chooses another port.
+    Args:
+        purpose: What the socket is for, such as "the gateway", for error messages.
+        option: The CLI option that selects another port, for error messages.
+    Raises:
+        CollaError: `port_in_use`, `port_not_allowed`, `address_unknown` or `port_invalid`.
     """
     if not 0 <= port < 65536:
-        raise CollaError("port_invalid", f"{port} is no TCP port.", "Choose one between 1 and 65535.")
+        raise CollaError("port_invalid", f"{port} is not a valid TCP port.", "Choose a port between 1 and 65535.")
     try:
         family, kind, protocol, _, target = socket.getaddrinfo(
             address, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -236,9 +256,10 @@ def listen(address: str, port: int, what: str, option: str = "--port") -> socket
 
 
 def listen_as_localhost(address: str, port: int, what: str, option: str = "--port") -> list[socket.socket]:
-    """As `listen`; beside `LOOPBACK` also on ::1, where there is IPv6.
+    """Listen like `listen`. If `address` is 127.0.0.1 and IPv6 is available, also listen on ::1.
 
-    Browsers try that first for `localhost`: another user who listened there would get the requests, and have scripts run as our pages.
+    Browsers try ::1 first for `localhost`. Another local user who listened there would receive the requests,
+    and could run scripts with the origin of our pages.
     """
     tries_left = 1 if port else PORT_TRIES_MAX
     while True:
@@ -257,7 +278,7 @@ def listen_as_localhost(address: str, port: int, what: str, option: str = "--por
 
 
 def bind_datagrams(address: str, port: int, what: str) -> socket.socket:
-    """A socket for UDP there. Raises `CollaError` as `listen` does."""
+    """Return a UDP socket bound to `address` and `port`. Raises the same `CollaError` codes as `listen`."""
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         made.bind((address, port))
@@ -268,7 +289,7 @@ def bind_datagrams(address: str, port: int, what: str) -> socket.socket:
 
 
 def listen_preferring(address: str, port: int, what: str) -> list[socket.socket]:
-    """As `listen_as_localhost` at `port`, or at any free port when that one is taken."""
+    """Listen like `listen_as_localhost`, but fall back to any free port if `port` is in use."""
     try:
         return listen_as_localhost(address, port, what)
     except CollaError as error:
@@ -282,17 +303,17 @@ def _explained(error: Exception, address: str, port: int, what: str, option: str
     if number == errno.EADDRINUSE:
         return CollaError(
             "port_in_use",
-            f"Another program already listens on port {port} of {address}, which {what} wanted.",
-            f"Stop that program, or choose another port with {option} (0 takes any free one).",
+            f"Cannot open port {port} on {address} for {what}: another program is already using it.",
+            f"Stop that program, or choose another port with {option} (0 selects any free port).",
         )
     if number in (errno.EACCES, errno.EPERM):
         return CollaError(
             "port_not_allowed",
-            f"This user may not listen on port {port} of {address}, which {what} wanted.",
+            f"Cannot open port {port} on {address} for {what}: permission denied.",
             f"Choose a port above 1023 with {option}.",
         )
     return CollaError(
         "address_unknown",
-        f"{what} cannot listen on {address}: {error}.",
-        "Choose an address of this computer, such as 127.0.0.1 or 0.0.0.0.",
+        f"Cannot listen on {address} for {what}: {error}.",
+        "Choose an address of this machine, such as 127.0.0.1 or 0.0.0.0.",
     )

@@ -1,9 +1,13 @@
-"""The way to the Internet for a service's program: an HTTP proxy that leads to other people's computers and nowhere else.
+"""The egress proxy, an HTTP forward proxy that gives replicas access to the public Internet only.
 
-One connection, one request: CONNECT (for everything that is encrypted), or a plain request by its whole address (RFC 9110
-and 9112). Invariant: what is connected to is an address of the Internet that was checked itself, not a name: neither this computer
-nor its networks, nor the address by which its home is known outside (many routers lead it back in), nor loopback, link-local
-(metadata of clouds), private or multicast addresses.
+Each connection carries one request: either CONNECT (for encrypted traffic) or plain HTTP with an absolute
+URL.
+
+To prevent server-side request forgery, the proxy connects only to an IP address that it has checked, never to
+a name. It rejects this machine, its networks and its site's public address, which many routers loop back into
+the LAN. It also rejects loopback, link-local (cloud metadata), private and multicast addresses.
+
+Source: RFC 9110 and RFC 9112.
 """
 
 from __future__ import annotations
@@ -26,18 +30,21 @@ HEAD_BYTES_MAX: Final = 16 << 10
 HEAD_S_MAX: Final = 10.0
 CONNECT_S_MAX: Final = 10.0
 ADDRESSES_MAX: Final = 4
-"""So many addresses of one name are tried, in turn."""
+"""The most addresses of one host name that are tried, one after another."""
 PORTS_REFUSED: Final = frozenset({25})
-"""Mail from a member's home would bring its address onto lists of spam."""
+"""SMTP is blocked, because mail sent from a member's home would put its address on spam blocklists."""
 INWARD: Final = tuple(map(ipaddress.ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48", "fec0::/10")))
-"""Addresses that carry an IPv4 address to a translator, which may stand at home, and those of a site: `is_global` holds for some."""
+"""Site-local addresses, and prefixes that embed an IPv4 address for a possibly local translator.
+
+`is_global` accepts some of them.
+"""
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class Refused(Exception):
-    """The request cannot be carried out: an HTTP status and why."""
+    """The egress proxy cannot fulfill a request. `status` is the HTTP status text to respond with."""
 
     def __init__(self, status: str, why: str) -> None:
         super().__init__(why)
@@ -45,7 +52,7 @@ class Refused(Exception):
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """Where the connection shall lead, and what is sent there first (nothing for CONNECT)."""
+    """The destination of an egress connection, and the bytes to send there first (none for CONNECT)."""
 
     host_name: str
     port: int
@@ -55,9 +62,13 @@ class Wanted(msgspec.Struct, frozen=True):
 async def serve_outgoing(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, home: Sequence[str] = ()
 ) -> None:
-    """Serve one connection of a program until it ends. Raises `ConnectionError` when a side breaks off.
+    """Serve one proxy connection from a replica until it ends.
 
-    `home` are the addresses, or names, under which others reach this computer.
+    Args:
+        public_addresses: The public IP addresses or host names of this machine, which replicas must not
+            reach.
+    Raises:
+        ConnectionError: The connection to either side failed.
     """
     client = SocketStream(reader, writer)
     try:
@@ -79,24 +90,28 @@ async def _head(reader: asyncio.StreamReader) -> bytes:
         async with asyncio.timeout(HEAD_S_MAX):
             return await reader.readuntil(HEAD_END)
     except (TimeoutError, asyncio.LimitOverrunError, asyncio.IncompleteReadError):
-        raise Refused("400 Bad Request", "The request did not come, or is too long.") from None
+        raise Refused("400 Bad Request", "The request head is incomplete or too long.") from None
 
 
 def read_head(head: bytes) -> Wanted:
-    """Where a request leads. Raises `Refused`."""
+    """Return the destination of the proxy request with this head.
+
+    Raises:
+        EgressRejectedError: The request is malformed or is not a supported proxy request.
+    """
     try:
         method, target, version, headers = parse_request_head(head)
         connecting = method == "CONNECT"
         parts = urlsplit(f"//{target}" if connecting else target)
         port = parts.port or (None if connecting else 80)
     except ValueError:
-        raise Refused("400 Bad Request", "The request is not right.") from None
+        raise Refused("400 Bad Request", "The request is malformed.") from None
     if not parts.hostname or port is None:
-        raise Refused("400 Bad Request", "The request names no address.")
+        raise Refused("400 Bad Request", "The request does not name a host and port.")
     if connecting:
         return Wanted(parts.hostname, port, b"")
     if parts.scheme != "http":
-        raise Refused("400 Bad Request", "Plain requests are for http:// only.")
+        raise Refused("400 Bad Request", "Only http:// URLs can be requested directly. Use CONNECT for other schemes.")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     dropped = ("proxy-", "connection:", "keep-alive:", "host:")
     kept = [(name, value) for name, value in headers if not f"{name.lower()}:".startswith(dropped)]
@@ -106,27 +121,30 @@ def read_head(head: bytes) -> Wanted:
 
 async def _connect(wanted: Wanted, home: Sequence[str]) -> SocketStream:
     if wanted.port in PORTS_REFUSED:
-        raise Refused("403 Forbidden", f"Port {wanted.port} is not reached from here.")
+        raise Refused("403 Forbidden", f"The egress proxy blocks port {wanted.port}.")
     own = await asyncio.to_thread(own_networks)
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
             return await _reach(wanted, own + await home_networks(home))
     except TimeoutError:
-        raise Refused("504 Gateway Timeout", f"{wanted.host_name} does not answer.") from None
+        raise Refused("504 Gateway Timeout", f"The connection to {wanted.host_name} timed out.") from None
     except OSError as error:
         why = f"{wanted.host_name} cannot be reached: {error.strerror or error}."
         raise Refused("502 Bad Gateway", why) from None
 
 
 async def _reach(wanted: Wanted, own: list[Network]) -> SocketStream:
-    """Raises `OSError`, and `Refused`."""
+    """Resolve the destination and connect to an allowed address.
+
+    Raises `OSError` or `EgressRejectedError`.
+    """
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(wanted.host_name, wanted.port, type=socket.SOCK_STREAM)
     addresses = dict.fromkeys(str(sockaddr[0]) for _, _, _, _, sockaddr in found)
     allowed = [address for address in addresses if is_outside(address, own)]
     if not allowed:
-        raise Refused("403 Forbidden", f"{wanted.host_name} is no place of the Internet.")
-    problem = OSError("it has no address")
+        raise Refused("403 Forbidden", f"{wanted.host_name} is blocked because it is not a public Internet address outside this node's networks.")
+    problem = OSError("the host has no address")
     for address in allowed[:ADDRESSES_MAX]:
         try:
             pair = await asyncio.open_connection(address, wanted.port, limit=BUFFER_BYTES // 2)
@@ -138,13 +156,13 @@ async def _reach(wanted: Wanted, own: list[Network]) -> SocketStream:
 
 
 def is_outside(text: str, own: Iterable[Network] = ()) -> bool:
-    """Whether that is an address of the Internet, and of none of our `own` networks."""
+    """Return whether `text` is a public unicast IP address outside all networks in `own`."""
     try:
         address: Address = ipaddress.ip_address(text)
     except ValueError:
         return False
     if isinstance(address, ipaddress.IPv6Address):
-        # What carries an IPv4 address inside leads to that one.
+        # An IPv6 address that embeds an IPv4 address is judged by the embedded address.
         if any(address in network for network in INWARD):
             return False
         teredo = address.teredo[1] if address.teredo is not None else None
@@ -156,11 +174,11 @@ def is_outside(text: str, own: Iterable[Network] = ()) -> bool:
 
 
 async def home_networks(home: Iterable[str]) -> list[Network]:
-    """Each of the addresses as a network of its own; of a name, all that it has now."""
+    """Resolve host names and IP addresses, and return each resulting address as a single-host network."""
     loop = asyncio.get_running_loop()
     found: dict[str, None] = {}
     for name in home:
-        # What has no address (any more) leads nowhere.
+        # A name that does not resolve has no address to block.
         with contextlib.suppress(OSError, UnicodeError):
             for *_, sockaddr in await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM):
                 found[str(sockaddr[0]).partition("%")[0]] = None
@@ -168,7 +186,7 @@ async def home_networks(home: Iterable[str]) -> list[Network]:
 
 
 def own_networks() -> list[Network]:
-    """The networks that this computer is a part of; everything in them is its owner's."""
+    """Return the IP networks of all network interfaces of this machine."""
     found: list[Network] = []
     for addresses in psutil.net_if_addrs().values():
         for one in addresses:
@@ -178,7 +196,7 @@ def own_networks() -> list[Network]:
 
 
 def _network(address: str, netmask: str | None) -> Network:
-    """The network of an interface; the address alone where its mask says nothing."""
+    """Return the network of an interface, or just its address if it has no netmask."""
     plain = ipaddress.ip_address(address)
     mask = int(ipaddress.ip_address(netmask)) if netmask else 0
     bits = mask.bit_count() if mask else plain.max_prefixlen

@@ -1,14 +1,17 @@
-"""The reception before a replica: reads the head of each request on a stream, and writes into it who asks.
+"""The identity proxy in front of a replica, which writes the caller's identity into each request head.
 
-Whoever writes to the stream may be a changed node, and whoever reads behind it a careless program. Source: RFC 9112, section 11.2
-on smuggling. Invariants:
+The sender may be a malicious node, and the replica may parse HTTP carelessly, so the proxy also prevents
+request smuggling.
 
-- No `X-Colla-*` that came in reaches the program, in any spelling. What is not plainly one request of HTTP/1 is refused; chunks are
-  framed anew, and trailers dropped.
-- A request with a body is the last one on its connection to the program, which might else take a body that it did not read for
-  the next request. The stream goes on, with a new connection behind it.
-- Bytes pass unread only after the first answer of a connection has switched it to WebSocket.
-- One request at a time: the next one waits until the answer has ended.
+Invariants:
+- No incoming `X-Colla-*` header reaches the replica, in any spelling. Anything that is not an unambiguous
+  HTTP/1 request is rejected. Chunked bodies are re-encoded, and trailers are dropped.
+- A request with a body is the last one on its connection to the replica, which could otherwise mistake an
+  unread body for the next request. The client's stream continues on a new connection.
+- Bytes pass uninspected only after the first response on a connection has upgraded it to WebSocket.
+- There is no pipelining: a request waits until the previous response has ended.
+
+Source: RFC 9112, section 11.2.
 """
 
 from __future__ import annotations
@@ -34,11 +37,15 @@ from colla.http_head import (
 )
 
 UNCONNECTED_S = 5.0
-"""How long a stream may idle with no connection behind it, whose end would tell of the program's. Above the courier's `IDLE_S`."""
+"""How long a stream may idle without a connection to the replica, whose exit it would not notice.
+
+It exceeds `upstream.IDLE_S`.
+"""
 
 _BEGINNING = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
 _METHOD = re.compile(r"[A-Z][A-Z_-]{0,31}")
-# For CGI, WSGI and PHP an underscore or a dot in a name is a hyphen: only names of letters, digits and hyphens pass.
+# CGI, WSGI and PHP treat an underscore or a dot in a header name like a hyphen, so only letters, digits and
+# hyphens are allowed.
 _FORWARDED_NAME = re.compile(
     r"(?!x-colla-|(?:content-length|transfer-encoding|connection|upgrade)\Z)[a-z0-9-]+"
 )
@@ -47,7 +54,7 @@ _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
 
 
 class TurnedAway(Exception):
-    """A request does not pass; `answer` tells who sent it why, in HTTP."""
+    """A request must not reach the replica. `response` is the encoded HTTP error to send to the client."""
 
     def __init__(self, status: int, code: str, text: str) -> None:
         super().__init__(text)
@@ -56,16 +63,19 @@ class TurnedAway(Exception):
 
 
 def _not_http() -> TurnedAway:
-    text = 'That is no plain request of HTTP/1.1. A service that speaks something else says `protocol = "tcp"` in its colla.toml.'
+    text = 'The request is not valid HTTP/1.1. If the service uses another protocol, set `protocol = "tcp"` in its colla.toml.'
     return TurnedAway(400, "not_http", text)
 
 
 Judge = Callable[[bytes], bytes]
-"""Takes the head of a request, without its last line break, and gives the one to pass on. Raises `TurnedAway`."""
+"""Takes a request head without its final line break and returns the head to forward.
+
+Raises `RequestRejectedError`.
+"""
 
 
 class _Request:
-    """The head of a request, understood; `head` says nothing any more of who asks, nor of the connection. Raises `TurnedAway`."""
+    """A parsed request whose `head` has no identity or connection headers. Raises `RequestRejectedError`."""
 
     __slots__ = ("chunks", "has_body", "head", "last", "left_bytes", "method", "upgrade")
 
@@ -108,11 +118,14 @@ class _Request:
 
     @property
     def whole(self) -> bool:
-        """Whether all of its body has come."""
+        """Whether the whole body has been received."""
         return self.chunks.done if self.chunks is not None else not self.left_bytes
 
     def body_in(self, data: bytes) -> tuple[bytes, bytes]:
-        """What of `data` is its body, framed, and what comes after that. Raises `ConnectionError` on malformed chunks."""
+        """Split `data` into this request's framed body bytes and the rest.
+
+        Raises `ConnectionError` on bad chunks.
+        """
         if self.chunks is None:
             piece = data[: self.left_bytes]
             self.left_bytes -= len(piece)
@@ -123,21 +136,24 @@ class _Request:
 
 
 class _Awaited(Enum):
-    """What is to come from the program."""
+    """What the proxy expects next from the replica."""
 
     NOTHING = auto()
     HEAD = auto()
     BODY = auto()
     END = auto()
-    """The last answer of the stream, for as long as the connection lasts."""
+    """The stream's last response, which lasts until the connection closes."""
     ANYTHING = auto()
-    """It has switched to WebSocket."""
+    """Arbitrary bytes, after an upgrade to WebSocket."""
 
 
 class Reception:
-    """A `ByteStream` to a program on which only requests pass that `judge` has seen.
+    """A `ByteStream` to a replica that forwards only valid HTTP requests approved by `request_filter`.
 
-    `connect` gives a new connection to the program; None where `behind` leads to another reception, which sees to that.
+    Args:
+        upstream: The stream to the replica.
+        connect: Opens a new connection to the replica. It is None if `upstream` leads to another identity
+            proxy, which reconnects by itself.
     """
 
     def __init__(
@@ -150,7 +166,7 @@ class Reception:
         self._left_bytes = 0
         self._chunks: ChunkedBody | None = None
         self._spent = False
-        """Whether the connection behind carries no further request."""
+        """Whether the upstream connection must not be used for another request."""
         self._finished = self._over = False
         self._changed = asyncio.Event()
 
@@ -174,7 +190,9 @@ class Reception:
                 await self._change()
 
     async def _begin(self, data: bytes) -> bytes:
-        """Pass on the request with which `data` begins, once its head is whole; returns what follows it."""
+        """Forward the request at the start of `data` once its head is complete, and return the remaining
+        bytes.
+        """
         raw, whole, rest = data.lstrip(b"\r\n").partition(HEAD_END)
         if len(raw) > HEAD_BYTES_MAX:
             raise TurnedAway(431, "head_too_long", f"Send at most {HEAD_BYTES_MAX} bytes of headers.")
@@ -212,7 +230,7 @@ class Reception:
         self._end()
         await self._behind.abort()
 
-    # -- answers
+    # -- responses
 
     async def read(self, at_most: int) -> bytes:
         while not self._ready and not self._over:
@@ -223,14 +241,14 @@ class Reception:
             try:
                 data = await behind.read(at_most)
             except ConnectionError:
-                # A connection that was given up here, for a refusal or for a new one, is expected to break.
+                # A connection that we aborted, to reject a request or to replace it, is expected to fail.
                 if behind is self._behind and not self._ready:
                     raise
                 continue
             if behind is self._behind and not self._over:
                 self._follow(data)
                 if self._spent and self._awaited is _Awaited.NOTHING:
-                    # Some programs wait for our end before they serve anybody else; others are gone already.
+                    # Some programs serve nobody else until we close. Others have already closed their side.
                     with contextlib.suppress(ConnectionError):
                         await behind.finish()
         data, self._ready = self._ready[:at_most], self._ready[at_most:]
@@ -248,7 +266,10 @@ class Reception:
                 self._end()
 
     def _follow(self, data: bytes) -> None:
-        """Make ready what the program sent, and see where its answer ends. Whether that is sound is for who asked to say."""
+        """Queue the replica's bytes for the client and track where the response ends.
+
+        The client validates it.
+        """
         if not data:
             self._ready = self._answer_begun
             self._end()
@@ -284,7 +305,7 @@ class Reception:
         return data[end + 4 :]
 
     def _after(self, request: _Request, status: int, head: bytes) -> _Awaited:
-        """What follows this head of an answer."""
+        """Return the phase that follows this response head."""
         if not request.whole:
             return _Awaited.END
         if request.method == "HEAD" or status in (204, 304):
@@ -312,7 +333,7 @@ class Reception:
             self._await(_Awaited.NOTHING)
         return data[length:]
 
-    # -- between both
+    # -- state shared by both directions
 
     def _await(self, awaited: _Awaited) -> None:
         self._awaited = awaited

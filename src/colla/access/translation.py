@@ -1,10 +1,12 @@
-"""Between the one address at which a program believes itself, its home, and the one that somebody asked for (decision 0056).
+"""Rewrites URLs between a program's configured base URL and the origin that the client used (decision 0056).
 
-Pure. Invariants:
+The module does no I/O.
 
-- Only these two addresses become each other, and only whole. What a page of another site sends never looks to the program like its own.
-- Of bodies only pages are touched that a browser is about to show, and in them only links: not what a form would send back, nor a
-  download. Nothing that people send is changed.
+Invariants:
+- Only these two origins are replaced by each other, and only on a full match. A cross-site request never
+  looks same-origin to the program.
+- The only bodies that change are HTML pages that a browser is about to display, and only their links change.
+  Form values, downloads and request bodies stay as they are.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import re
 from colla.access.http1 import AnswerHead, Headers
 
 HELD_BYTES_MAX = 256 * 1024
-"""Of a page that comes in pieces, so much waits at most for the end of its tag."""
+"""The most bytes of a streamed page that are buffered while waiting for the end of a tag."""
 _ASKING = frozenset(("origin", "referer", "destination"))
 _ANSWERING = frozenset(
     (
@@ -29,11 +31,18 @@ _ANSWERING = frozenset(
 _OF_THE_BYTES = frozenset(("content-length", "content-md5", "content-digest", "accept-ranges"))
 _ENDS = r"(?![\w.:@-])"
 _LINK = r"""(?:(?<=["'])(?<!\\.)(?<!value=.)|(?<=url\()|(?<=\d[wx], ))"""
-"""Where a link begins: a quoted text that is not inside another nor a field's value, a style's, or the next of a `srcset`."""
+"""Matches where a link starts: in a quoted string that is not nested or a form value, in CSS `url(`, or in a
+`srcset`.
+"""
 
 
 class Translation:
-    """For one request. Both addresses are origins: a scheme and a host, perhaps with a port."""
+    """Rewrites the URLs in one request and its response, like nginx's `proxy_redirect` and `sub_filter`.
+
+    Args:
+        base_url: The origin (scheme, host and optional port) at which the program believes it is served.
+        client_origin: The origin that the client requested.
+    """
 
     def __init__(self, home: str, asked: str) -> None:
         self._home, self._asked = home, asked
@@ -41,7 +50,7 @@ class Translation:
         self._held = b""
 
     def request(self, headers: Headers) -> Headers:
-        """The headers as if the home had been asked for."""
+        """Return the request headers as if the client had requested the base URL."""
         scheme, _, host = self._home.partition("://")
         told = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
         browses = any(name.lower() == "accept" and "text/html" in value for name, value in headers)
@@ -56,11 +65,11 @@ class Translation:
     def _homeward(self, address: str) -> str:
         if found := re.match(_pattern(self._asked), address, re.IGNORECASE):
             return self._home + address[found.end() :]
-        # On the visitor's computer the home's address may be anybody's page.
+        # On the client's machine, the base URL may belong to an unrelated site.
         return "null" if re.match(_pattern(self._home), address, re.IGNORECASE) else address
 
     def changes_body(self, head: AnswerHead) -> bool:
-        """Whether the body of this answer has to pass `page`."""
+        """Return whether this response's body must be passed through `rewrite_body`."""
         as_it_is = ("content-encoding", "content-disposition", "content-range")
         return (
             self._shown
@@ -69,12 +78,12 @@ class Translation:
         )
 
     def answer(self, head: AnswerHead) -> Headers:
-        """Its headers as if the program lived where it was asked for."""
+        """Return the response headers as if the program were served at the client's origin."""
         untrue = _OF_THE_BYTES if self.changes_body(head) else ()
         headers = []
         for name, value in head.headers:
             if name.lower() in _ANSWERING:
-                # Not within a query: the program compares what comes back in it with its home.
+                # Skip URLs inside a query string, because the program later compares them with its base URL.
                 whole = r"(?:(?<![^\s<])|(?<=[; ]url=))" + _pattern(self._home)
                 value = re.sub(whole, self._asked, value, flags=re.IGNORECASE)
             elif name.lower() == "set-cookie":
@@ -84,7 +93,7 @@ class Translation:
         return headers
 
     def _cookie(self, value: str) -> str:
-        """Without what would make a browser at the other address refuse it."""
+        """Remove the cookie attributes that would make a browser at the client's origin reject the cookie."""
         pair, *marks = value.split(";")
         refused = r"domain=.*"
         plain = self._asked.startswith("http:") and not re.search(r"\.localhost(:\d+)?$", self._asked)
@@ -93,7 +102,10 @@ class Translation:
         return ";".join([pair, *(one for one in marks if not re.fullmatch(refused, one.strip().lower()))])
 
     def page(self, piece: bytes, *, last: bool) -> bytes:
-        """The next piece of a page with its links translated; a tag that is not whole waits for the piece after."""
+        """Rewrite the links in the next chunk of an HTML page.
+
+        An incomplete tag is buffered until the next call.
+        """
         data = self._held + piece
         end = len(data) if last or len(self._held) > HELD_BYTES_MAX else data.rfind(b">") + 1
         data, self._held = data[:end], data[end:]
@@ -106,10 +118,12 @@ class Translation:
 
 
 def _pattern(origin: str) -> str:
-    """By either scheme: programs and proxies often do not know which one a browser spoke."""
+    """Return a regex that matches `origin` with either scheme, since programs often do not know the
+    client's.
+    """
     return "https?://" + re.escape(origin.partition("://")[2]) + _ENDS
 
 
 def links_to(home: str, page: bytes) -> bool:
-    """Whether the page names its home in full."""
+    """Return whether the HTML `page` contains `base_url` as an absolute URL."""
     return re.search(_pattern(home).encode(), page.replace(b"\\/", b"/")) is not None

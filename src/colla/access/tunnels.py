@@ -1,15 +1,16 @@
-"""Tunnels: how a stream between two nodes becomes a connection to one replica; byte streams over sockets, and the pump that joins two.
+"""Tunnels, which turn a stream between two nodes into a connection to one replica, and stream utilities.
 
-The opening side sends a header, `length (2 bytes, big-endian) · TunnelHeader in msgpack`; the serving side answers one byte, 0 for
-connected or a code; from then on the stream carries requests to the replica's reception, or any bytes to a raw one.
-Works over any `ByteStream`: a stream of an
-encrypted link, or a pair in memory. Invariants:
+The opening side sends a two-byte big-endian length and a `TunnelHeader` in MessagePack. The serving side
+replies with one byte: 0 for connected, or an error code. The stream then carries HTTP to the replica's
+identity proxy, or arbitrary bytes to a raw TCP service. This works over any `ByteStream`, such as a stream of
+an encrypted link or an in-memory pair.
 
-- Lengths are checked before memory is taken. Nothing is buffered beyond `BUFFER_BYTES` per direction, because each piece is written
-  before the next one is read.
-- The opening side sends nothing else before the answer, so an unopened tunnel has had no effect.
-- The end of one direction is passed on without ending the other; a broken side breaks the other, and a tunnel that ends leaves
-  neither side open.
+Invariants:
+- Lengths are checked before memory is allocated. At most `BUFFER_BYTES` are buffered per direction, because
+  each chunk is written before the next is read.
+- The opening side sends no data before the reply, so a tunnel that failed to open has had no effect.
+- A half-close is propagated without ending the other direction. A failure on one side aborts the other, and a
+  finished tunnel leaves neither side open.
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ from colla.model.ids import ReplicaId, ServiceId
 log = logging.getLogger(__name__)
 
 BUFFER_BYTES = 256 * 1024
-"""How much one socket may read ahead of its reader."""
+"""The most bytes that one socket buffers ahead of its reader."""
 PIECE_BYTES = 128 * 1024
-"""How much the pump carries at a time."""
+"""The most bytes that `pump` copies at a time."""
 
 
 class UnixEndpoint(msgspec.Struct, frozen=True, tag="unix"):
-    """A replica that listens on a Unix socket."""
+    """The address of a replica that listens on a Unix socket."""
 
     path: str
 
 
 class TcpEndpoint(msgspec.Struct, frozen=True, tag="tcp"):
-    """A replica that listens on a TCP port of its computer."""
+    """The address of a replica that listens on a TCP port of its node."""
 
     address: str
     port: int
@@ -85,7 +86,7 @@ class SocketStream:
                 raise ConnectionResetError("the connection is closed") from error
 
     async def abort(self) -> None:
-        # After both directions have ended, what is still in the buffer must reach the other side.
+        # After both directions have finished, buffered data must still reach the peer.
         if self._finished and self.reader.at_eof():
             self.writer.close()
         else:
@@ -93,7 +94,12 @@ class SocketStream:
 
 
 async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
-    """Connect to a replica's endpoint on this computer. Raises `ConnectionError` or `TimeoutError`."""
+    """Connect to the endpoint of a replica on this machine.
+
+    Raises:
+        ConnectionError: Nothing listens at the endpoint.
+        TimeoutError: The connection was not established within `timeout_s`.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             match endpoint:
@@ -106,16 +112,23 @@ async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
     except TimeoutError:
         raise
     except OSError as error:
-        # A missing socket file, for instance, is a FileNotFoundError, which says the same to our callers.
+        # Other errors, such as FileNotFoundError for a missing socket file, mean the same to our callers.
         raise ConnectionRefusedError(f"nothing listens at the replica's endpoint: {error}") from error
     return SocketStream(*pair)
 
 
 class Connections:
-    """The connections that `asyncio.start_server` accepts: at most so many at the same time, and ended together."""
+    """Tracks the connections that `asyncio.start_server` accepts, limits their number, and closes them
+    together.
+    """
 
     def __init__(self, serve: Callable[[SocketStream], Awaitable[None]], at_once_max: int, what: str) -> None:
-        """`serve` carries one, until it raises `ConnectionError` or returns; `what` names them in the log."""
+        """Create a limiter with no connections.
+
+        Args:
+            serve: Handles one connection, until it returns or raises `ConnectionError`.
+            description: Names the connections in log messages.
+        """
         self._serve = serve
         self._at_once_max = at_once_max
         self._what = what
@@ -125,8 +138,8 @@ class Connections:
         return len(self._running)
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one, or close it at once when there are too many."""
-        # asyncio runs each connection in a task that it does not keep; we do, to end it when we close.
+        """Serve a new connection, or close it at once if the limit is reached."""
+        # asyncio keeps no reference to a connection's task. We keep one, so that `close` can cancel it.
         running = asyncio.current_task()
         assert running is not None
         self._running[running] = None
@@ -135,18 +148,18 @@ class Connections:
             if len(self._running) <= self._at_once_max:
                 await self._serve(client)
         except TunnelError as error:
-            log.info("%s leads nowhere: %s", self._what, error)
+            log.info("%s could not be established: %s", self._what, error)
         except ConnectionError as error:
-            log.debug("%s broke: %s", self._what, error)
+            log.debug("%s failed: %s", self._what, error)
         except asyncio.CancelledError:
-            # Whoever closes ends the connections; nobody waits for this task's result.
+            # `close` canceled the task, and nothing needs its result.
             pass
         finally:
             await client.abort()
             del self._running[running]
 
     async def close(self) -> None:
-        """End all of them."""
+        """Cancel all connections and wait for them to end."""
         running = list(self._running)
         for connection in running:
             connection.cancel()
@@ -154,10 +167,14 @@ class Connections:
 
 
 async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], None] | None = None) -> None:
-    """Carry bytes both ways until both directions have ended.
+    """Copy bytes between two streams in both directions until both directions have ended.
 
-    `on_bytes(count)` is called for each piece carried. When either side breaks, both are aborted and the
-    `ConnectionError` is raised; the same when cancelled.
+    On failure or cancellation, both streams are aborted.
+
+    Args:
+        on_bytes: Called with the size of each copied chunk.
+    Raises:
+        ConnectionError: One of the streams failed.
     """
 
     async def carry(source: ByteStream, sink: ByteStream) -> None:
@@ -180,10 +197,10 @@ async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], Non
 
 HEADER_BYTES_MAX = 1024
 OPEN_TIMEOUT_S = 5.0
-"""How long the opening side waits for the answer, whatever its caller would wait."""
+"""The longest that the opening side waits for the reply, regardless of its caller's timeout."""
 HEADER_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_S = 2.0
-"""How long the serving side tries to reach the replica's endpoint."""
+"""How long the serving side tries to connect to the replica's endpoint."""
 
 CONNECTED = b"\x00"
 _CODE_OF_BYTE: dict[bytes, TunnelErrorCode] = {
@@ -196,35 +213,36 @@ _CODE_OF_BYTE: dict[bytes, TunnelErrorCode] = {
 _BYTE_OF_CODE = {code: byte for byte, code in _CODE_OF_BYTE.items()}
 
 EndpointOf = Callable[[ServiceId, ReplicaId], Endpoint]
-"""Gives the endpoint of a replica that runs here. Raises `TunnelError` (`no_such_replica`, `refused`)."""
+"""Returns the endpoint of a local replica. Raises `TunnelError` (`no_such_replica` or `refused`)."""
 
 
 class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The first thing on a tunnel: to which replica it shall lead, and for whom the opening node says that it asks.
+    """The first message on a tunnel, which names the target replica and the caller.
 
-    That is a claim: what the link proves is only which node opened the tunnel.
+    `caller` is only a claim. The link authenticates the node that opened the tunnel and nothing more.
     """
 
     service: ServiceId
     replica: ReplicaId
     asks: Asks = NOBODY
     port: int | None = None
-    """A place among the `ports` of its specification; None leads to its endpoint."""
+    """An index into the `ports` of the service's specification, or None for the main port."""
 
 
 _decode = msgspec.msgpack.Decoder(TunnelHeader).decode
 
 
 def encode_header(header: TunnelHeader) -> bytes:
-    """The header's bytes on the wire, its length first."""
+    """Encode a tunnel header as MessagePack with a two-byte length prefix."""
     body = msgspec.msgpack.encode(header)
     return len(body).to_bytes(2, "big") + body
 
 
 async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float = OPEN_TIMEOUT_S) -> None:
-    """Turn a fresh stream into a connection to a replica. On any failure the stream is aborted.
+    """Perform the tunnel handshake on a new stream, which then leads to the replica. On failure, abort it.
 
-    Raises `TunnelError`: the serving side's code, `timed_out`, or `unreachable` when the stream broke.
+    Raises:
+        TunnelError: With the serving side's code, `timed_out`, or `unreachable` if the stream failed.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -232,7 +250,7 @@ async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float
             answer = await stream.read(1)
     except TimeoutError:
         await stream.abort()
-        raise TunnelError("timed_out", "the node of the replica did not answer") from None
+        raise TunnelError("timed_out", "the replica's node did not respond") from None
     except ConnectionError as error:
         await stream.abort()
         raise TunnelError("unreachable", str(error)) from error
@@ -243,15 +261,19 @@ async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float
         return
     await stream.abort()
     if not answer:
-        raise TunnelError("unreachable", "the node of the replica closed the tunnel")
+        raise TunnelError("unreachable", "the replica's node closed the tunnel")
     raise TunnelError(_CODE_OF_BYTE.get(answer, "malformed"))
 
 
 async def read_header(stream: ByteStream) -> TunnelHeader:
-    """The header from a fresh stream. Raises `TunnelError("malformed")`, also when the stream ends early."""
+    """Read the tunnel header from a new stream.
+
+    Raises:
+        TunnelError: `malformed` if the header is invalid or truncated.
+    """
     length = int.from_bytes(await _exactly(stream, 2), "big")
     if not 0 < length <= HEADER_BYTES_MAX:
-        raise TunnelError("malformed", f"a tunnel header of {length} bytes")
+        raise TunnelError("malformed", f"the tunnel header has an invalid length of {length} bytes")
     try:
         return _decode(await _exactly(stream, length))
     except UNDECODABLE as error:
@@ -259,7 +281,11 @@ async def read_header(stream: ByteStream) -> TunnelHeader:
 
 
 async def connect_replica(endpoint_of: EndpointOf, header: TunnelHeader) -> SocketStream:
-    """Connect to a replica that runs here. Raises `TunnelError`."""
+    """Connect to the local replica that `header` names.
+
+    Raises:
+        TunnelError: The replica is unknown or does not accept the connection.
+    """
     try:
         return await connect(endpoint_of(header.service, header.replica), CONNECT_TIMEOUT_S)
     except TunnelError:
@@ -275,11 +301,14 @@ async def serve_tunnel(
     receive: Callable[[TunnelHeader], Awaitable[ByteStream]],
     on_bytes: Callable[[int], None] | None = None,
 ) -> None:
-    """The executor's side: read the header, connect to the replica, answer, and carry bytes until both ends are done.
+    """Serve one incoming tunnel: read its header, connect to the replica, reply, and relay bytes until it
+    ends.
 
-    `receive` gives the stream to the replica as this peer may have it, or raises `TunnelError`.
-    Returns when the tunnel has ended, however it ended; what went wrong is told to the peer, not raised.
-    `on_bytes(count)` reports what was carried, in both directions together.
+    Errors are reported to the peer and are not raised.
+
+    Args:
+        receive: Authorizes the peer and returns the stream to the replica, or raises `TunnelError`.
+        on_bytes: Called with the size of each chunk relayed in either direction.
     """
     try:
         async with asyncio.timeout(HEADER_TIMEOUT_S):
@@ -300,7 +329,7 @@ async def _carry(stream: ByteStream, replica: ByteStream, on_bytes: Callable[[in
         await stream.write(CONNECTED)
         await pump(stream, replica, on_bytes)
     except ConnectionError:
-        # The pump has aborted both; the side that still lives learns it from that.
+        # Aborting both streams tells the surviving side that the tunnel failed.
         await asyncio.gather(stream.abort(), replica.abort())
     except asyncio.CancelledError:
         await asyncio.gather(stream.abort(), replica.abort())
@@ -311,7 +340,7 @@ async def _refuse(stream: ByteStream, code: TunnelErrorCode) -> None:
     try:
         await stream.write(_BYTE_OF_CODE.get(code, _BYTE_OF_CODE["malformed"]))
         await stream.finish()
-        # The opener aborts when it has read the answer; aborting here first could overtake that answer.
+        # The opening side aborts after it reads the reply. Aborting here first could discard that reply.
         async with asyncio.timeout(HEADER_TIMEOUT_S):
             while await stream.read(HEADER_BYTES_MAX):
                 pass
@@ -326,6 +355,6 @@ async def _exactly(stream: ByteStream, count: int) -> bytes:
     while len(data) < count:
         piece = await stream.read(count - len(data))
         if not piece:
-            raise TunnelError("malformed", "the tunnel ended within its header")
+            raise TunnelError("malformed", "the tunnel header is truncated")
         data += piece
     return data

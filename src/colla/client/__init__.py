@@ -1,4 +1,4 @@
-"""The client of the local API and the API's types."""
+"""The client of the local API, and the client-side code that prepares deployments."""
 
 from colla.client.client import Client
 

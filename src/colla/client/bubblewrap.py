@@ -1,7 +1,9 @@
-"""Whether bubblewrap works for this user, and the one line that makes it work.
+"""Checks whether bubblewrap works for this user, and suggests a shell command to fix it.
 
-Being installed is not enough: Ubuntu since 24.04 lets no program have a user namespace without an AppArmor profile that says so
-(ubuntu.com/blog/ubuntu-23-10-restricted-unprivileged-user-namespaces). The line is shown, never run.
+Installing it is not enough. Since version 24.04, Ubuntu denies user namespaces to programs without an
+AppArmor profile that allows them. The fix is only shown to the user, and never run.
+
+Source: ubuntu.com/blog/ubuntu-23-10-restricted-unprivileged-user-namespaces
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ PROBE = ("bwrap", "--unshare-all", "--unshare-user", "--ro-bind", "/", "/", "tru
 PROBE_TIMEOUT_S = 10
 MISSING = "bubblewrap is not installed"
 FORBIDDEN = ("setting up uid map: Permission denied", "RTM_NEWADDR: Operation not permitted")
-"""What bubblewrap says where AppArmor stops it."""
+"""The errors that bubblewrap prints when AppArmor blocks it."""
 RESTRICTION = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 INSTALLS = ("apt-get install -y", "dnf install -y", "zypper install -y", "pacman -S --needed", "apk add")
 ALLOW = (
@@ -24,7 +26,7 @@ ALLOW = (
 
 
 def problem() -> str:
-    """Why it does not work, as a sentence without its end; empty where it does."""
+    """Run bubblewrap once. Return why it does not work (without a final period), or "" if it works."""
     if shutil.which("bwrap") is None:
         return MISSING
     try:
@@ -35,7 +37,7 @@ def problem() -> str:
 
 
 def cure(why: str) -> str:
-    """What to do about that `problem`: a line for the shell, where one is known."""
+    """Return a shell command, or else an instruction, that fixes a problem reported by `find_problem`."""
     steps = []
     if why == MISSING:
         steps = [f"{one} bubblewrap" for one in INSTALLS if shutil.which(one.split()[0])][:1]

@@ -1,7 +1,10 @@
-"""The bundle, one file that installs colla with its own Python: where this computer has it, and the invitations made of it.
+"""Finds the installer bundle and builds invites from it. The bundle is one file with colla and its own
+Python.
 
-Invariants: a computer hands on only the bundle that it was installed from or that its owner made; the line runs nothing whose
-hash it does not name; the ticket is the argument of no process.
+Invariants:
+- A node distributes only the bundle that it was installed from, or one that its owner built.
+- The install command runs a download only if its SHA-256 matches.
+- The join token never appears in the arguments of a process.
 """
 
 from __future__ import annotations
@@ -16,29 +19,37 @@ from pathlib import Path
 from colla.model.errors import CollaError
 
 VARIABLE = "COLLA_BUNDLE"
-"""Names the bundle that is handed on; empty: none is."""
+"""The environment variable with the path of the bundle to distribute. An empty value disables that."""
 INSTALLED = Path(sys.prefix, "bundle.sh")
 IN_CHECKOUT = Path(__file__).parents[3] / "dist" / "colla.sh"
-MAKE_HINT = "`make bundle` in colla's checkout makes invitations that install it too."
+MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
 ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
-"""What may stand in a line: nothing that means anything to a shell."""
+"""The addresses allowed in the install command. They contain no shell metacharacters."""
 
 
 def find_bundle() -> Path | None:
-    """This computer's bundle, if it has one."""
+    """Return the path of this machine's installer bundle, or None if it has none."""
     places = (Path(os.environ[VARIABLE]),) if VARIABLE in os.environ else (INSTALLED, IN_CHECKOUT)
     return next((place for place in places if place.is_file()), None)
 
 
 def needs(bundle: Path) -> str:
-    """On which computers it runs, in words."""
+    """Return the system requirements that the bundle's header states, as text for people."""
     with bundle.open("rb") as file:
         found = re.search(rb"^# needs: ([ -~]+)$", file.read(256), re.MULTILINE)
     return found[1].decode() if found else "computers like this one"
 
 
 def invitation_line(ticket: str, addresses: Sequence[str], path: str, sha256: str, size_bytes: int) -> str:
-    """The line that fetches the bundle from the first address that has it, installs and joins. Words after it go to `colla join`."""
+    """Return a shell command that downloads the bundle, verifies it, installs colla and joins the group.
+
+    Arguments appended to the command are passed to `colla join`.
+
+    Args:
+        addresses: The `host:port` addresses of installer servers, which are tried in order.
+        path: The bundle's URL path on those servers.
+        sha256: The bundle's hash in hexadecimal.
+    """
     where = " ".join(filter(ADDRESS.fullmatch, addresses))
     return (
         f"echo {ticket} | sh -c '"
@@ -50,7 +61,13 @@ def invitation_line(ticket: str, addresses: Sequence[str], path: str, sha256: st
 
 
 def write_invitation(folder: Path, group_name: str, ticket: str, bundle: Path) -> Path:
-    """Write the file that installs and joins, for its owner's eyes alone, beside any that is there. Raises `CollaError`."""
+    """Write a script into `directory` that installs colla and joins the group, and return its path.
+
+    Only the owner can read the file. Existing files are not overwritten.
+
+    Raises:
+        CollaError: `not_written` if the file could not be written.
+    """
     target, number = folder / f"join-{group_name}.sh", 1
     while os.path.lexists(target):
         number += 1
@@ -66,6 +83,6 @@ def write_invitation(folder: Path, group_name: str, ticket: str, bundle: Path) -
             target.unlink()
             raise
     except OSError as error:
-        hint = "Invite again in a folder of yours that has room."
+        hint = "Run the command again in a writable directory with free space."
         raise CollaError("not_written", f"{target} could not be written: {error.strerror}.", hint) from None
     return target

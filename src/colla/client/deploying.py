@@ -1,10 +1,13 @@
-"""From a folder to the request that deploys it: what lies in it, what it is taken for, and what is stored.
+"""Turns a directory into a deploy request: scans it, detects how to run it, and stages the files to upload.
 
-A plan is a function of the folder and of what the caller says; nothing is stored or asked. What is said wins in this order: the caller's
-own words, the folder's `colla.toml`, what the files show. Where the files show nothing or two things, the error says how to say it.
-What is not a folder yet, or lacks its packages, becomes one for as long as it is stored. Invariants: a plan names an environment that
-exists, and its request needs only the object's name to be complete; a folder with more files than an object can have is refused when the
-object is made, so that listing stops there.
+A plan depends only on the directory and the caller's options, and making one stores and sends nothing.
+Options take precedence over `colla.toml`, which takes precedence over detection. If detection finds nothing
+or is ambiguous, the error says which option to pass. A single file, or a directory that lacks its packages,
+is staged in a temporary directory for the upload.
+
+Invariants:
+- A plan names an existing environment, and its request needs only the object's ID to be complete.
+- Scanning may stop at `ENTRIES_MAX`, because a directory with that many files is rejected when it is stored.
 """
 
 from __future__ import annotations
@@ -47,16 +50,23 @@ from colla.model.service import (
 )
 
 ENTRIES_MAX = 200_000
-"""Listing stops here; an object has fewer files."""
+"""Scanning stops after this many entries, which is more than an object can have."""
 DATABASE_SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")
 DATABASE_MAGIC = b"SQLite format 3\x00"
 PRIVATE_NAMES = (".env", ".git", ".ssh", "id_rsa", "id_ed25519")
 NAMED_MAX = 20
-"""Of each kind of finding, so many are kept for the warning."""
+"""The most paths of each kind of finding that are kept for warnings."""
 
 
 class Content(msgspec.Struct, frozen=True):
-    """Names at the top, paths one folder deeper, and findings anywhere: databases and what looks private."""
+    """A summary of the files in a directory that is about to be deployed.
+
+    Attributes:
+        top_level: The names in the directory itself.
+        second_level: The relative paths one level down.
+        databases: SQLite databases at any depth.
+        private: Paths that look private, such as `.env`, at any depth.
+    """
 
     top: frozenset[str]
     second: frozenset[str]
@@ -66,13 +76,17 @@ class Content(msgspec.Struct, frozen=True):
 
 
 NOTHING = Content(frozenset(), frozenset(), (), (), False)
-"""What lies in a file."""
+"""The summary used when a single file is deployed."""
 
 
 def read_content(folder: Path) -> Content:
-    """List the folder. Raises `CollaError`: `directory_missing`, `not_a_directory`, `unreadable`, `directory_empty`."""
+    """Scan a directory that is about to be deployed, and summarize its files.
+
+    Raises:
+        CollaError: `directory_missing`, `not_a_directory`, `unreadable` or `directory_empty`.
+    """
     if not os.path.lexists(folder):
-        raise CollaError("directory_missing", f"There is no folder {folder}.", "Check its path.")
+        raise CollaError("directory_missing", f"The directory {folder} does not exist.", "Check its path.")
     top: list[str] = []
     second: list[str] = []
     databases: list[str] = []
@@ -94,13 +108,13 @@ def read_content(folder: Path) -> Content:
         ):
             databases.append(path)
     if not files:
-        raise CollaError("directory_empty", f"The folder {folder} has no files.", "Put at least one into it.")
+        raise CollaError("directory_empty", f"The directory {folder} has no files.", "Add at least one file to it.")
     installed = any(path.endswith(".dist-info") for path in top)
     return Content(frozenset(top), frozenset(second), tuple(databases), tuple(private), installed)
 
 
 def _walk(folder: Path) -> Iterator[tuple[str, bool]]:
-    """All paths below the folder but those inside of installed packages, in order, with whether each is a file."""
+    """Yield `(relative path, is_file)` for the entries under the directory, skipping installed packages."""
     pending = [(folder, "")]
     left = ENTRIES_MAX
     while pending:
@@ -125,14 +139,14 @@ def _list(directory: Path) -> list[os.DirEntry[str]]:
             return sorted(entries, key=lambda entry: entry.name)
     except NotADirectoryError:
         raise CollaError(
-            "not_a_directory", f"{directory} is no folder.", "Give the path of a folder."
+            "not_a_directory", f"{directory} is not a directory.", "Pass the path of a directory."
         ) from None
     except OSError as error:
         raise _unreadable(directory, (error.strerror or str(error)).lower()) from None
 
 
 def _unreadable(path: Path, why: str) -> CollaError:
-    return CollaError("unreadable", f"{path} cannot be read: {why}.", "Give yourself the right to read it.")
+    return CollaError("unreadable", f"{path} cannot be read: {why}.", "Check its permissions.")
 
 
 def _is_database(path: Path) -> bool:
@@ -147,14 +161,16 @@ MODULE_SUFFIX = ".wasm"
 
 
 class Staged(msgspec.Struct, frozen=True):
-    """The folder to store, what people should know about it, and the folders in which an image keeps data."""
+    """A directory that is ready to upload, with a `note` for the user and the `volumes` that its image
+    declares.
+    """
 
     folder: Path
     note: str = ""
     volumes: tuple[str, ...] = ()
 
     def size_bytes(self) -> int:
-        """What its files take together."""
+        """Return the total size of the files that will be uploaded."""
         size = 0
         for directory, folders, names in os.walk(self.folder):
             folders[:] = [name for name in folders if name not in NOT_TAKEN]
@@ -164,14 +180,21 @@ class Staged(msgspec.Struct, frozen=True):
 
 @contextmanager
 def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: bool = True) -> Iterator[Staged]:
-    """The folder to store for a plan. What has to be built is built first, by its own tools, unless nothing of it may run here.
+    """Run a plan's build steps and yield the directory to upload.
 
-    A temporary folder needs the room that an image, or a program with its packages, takes (`TMPDIR` says where). `tell` hears what is
-    being done. Raises `CollaError`: `bad_image`, `not_built`, and as `wheels.bundle`, `project_build.built` and `engine.build_image`.
+    A temporary directory, if one is needed, is created under `TMPDIR` and deleted on exit. It needs space for
+    the whole image, or for the program with its packages.
+
+    Args:
+        report: Receives progress messages.
+        may_build: Whether code from the project may run on this machine.
+    Raises:
+        CollaError: `bad_image`, `not_built`, or an error of `wheels.bundle_wheels`, `project_build.run_build`
+            or `engine.build_image`.
     """
     path, packages = plan.path, plan.packages
     if not may_build and (plan.build or plan.from_recipe):
-        raise CollaError("not_built", "This is built first, which the page cannot do.", "`colla deploy` can.")
+        raise CollaError("not_built", "This project needs a build step, which the dashboard cannot run.", "Deploy it with `colla deploy`.")
     if plan.build is not None:
         path = built(path, plan.build, plan.specification.name, tell)
     environment = plan.specification.environment
@@ -179,7 +202,8 @@ def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: boo
         yield Staged(path)
         return
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
-        # In a folder of its own, which takes over the modes of what is copied: the one around it stays its owner's alone.
+        # Use a subdirectory, because it takes on the permissions of the copied directory. The parent stays
+        # private.
         folder, note = Path(temporary) / "files", ""
         folder.mkdir()
         if plan.from_recipe:
@@ -195,7 +219,7 @@ def prepared(plan: DeployPlan, tell: Tell = lambda text: None, *, may_build: boo
         else:
             gather(path, folder)
         for name, text in plan.added.items():
-            if not os.path.lexists(folder / name):  # Who has a file of that name has made it their own.
+            if not os.path.lexists(folder / name):  # A user's own file of that name takes precedence.
                 (folder / name).write_text(text)
         yield Staged(folder, note, volumes(folder) if environment == CONTAINER else ())
 
@@ -204,7 +228,7 @@ SETTINGS_NAME = "colla.toml"
 STATIC, PROCESS, WASM, CONTAINER = "static", "process", "wasm", "container"
 RECIPES = ("Dockerfile", "Containerfile")
 OF_A_PROJECT = re.compile(r"Procfile|package\.json|(?!colla\.).*\.(py|php|toml|ya?ml)")
-"""Names that are no part of a plain web site."""
+"""Matches file names that indicate a program or a project to build, rather than a plain static site."""
 COMPILED = {
     "go.mod": "CGO_ENABLED=0 go build -o out/bin/app .",
     "Cargo.toml": "cargo install --path . --root out",
@@ -213,25 +237,30 @@ BUILT_FOLDERS = ("dist", "public", "_site", "site", "build", "out", "html", "www
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_CHARACTERS_MAX = 63
 SITE_REPLICAS = 3
-"""Copies of files are all the same. Those of a program would each be a world of its own: it runs once."""
+"""The default replicas of a static site.
+
+A program defaults to one, because its replicas would not share state.
+"""
 SITE = Way("", "", memory_bytes=16 * MIB)
-"""What its environment keeps in memory of one web site at most."""
+"""The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
 PLAIN = Way("", "")
 IMAGE = Way("", "Dockerfile", memory_bytes=256 * MIB)
 LARGE_START_S, LARGE_PROCESSES = 30.0, 256
-"""For programs that stand on packages: they load long on small computers, and begin threads by the core."""
+"""The limits for programs with dependencies, which load slowly on small machines and start a thread
+per core.
+"""
 
 
 class LimitsSettings(Limits, frozen=True, forbid_unknown_fields=True):
-    """`[limits]`."""
+    """The `[limits]` section of colla.toml."""
 
 
 class HealthSettings(HealthCheck, frozen=True, forbid_unknown_fields=True):
-    """`[healthcheck]`."""
+    """The `[healthcheck]` section of colla.toml."""
 
 
 class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a `colla.toml` in the folder may say."""
+    """The schema of the `colla.toml` file in a deployed directory."""
 
     name: str = ""
     environment: str = ""
@@ -240,7 +269,10 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     env: dict[str, str | int | float | bool] = {}
     uses: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
-    """The names of those without which it must not start; their values are never in a file of the folder."""
+    """The names of the secrets that the service needs to start.
+
+    Their values are never stored in the directory.
+    """
     protocol: Literal["http", "tcp"] = "http"
     inherits_listener: bool = msgspec.field(default=False, name="socket_activation")
     used_by: tuple[str, ...] | None = None
@@ -257,7 +289,7 @@ class FolderSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Said(msgspec.Struct, frozen=True):
-    """What the caller says; None and empty mean that the folder decides."""
+    """The caller's options for a deployment. None or empty leaves a setting to colla.toml or to detection."""
 
     name: str | None = None
     environment: str | None = None
@@ -279,33 +311,38 @@ NOTHING_SAID = Said()
 
 
 class DeployPlan(msgspec.Struct, frozen=True):
-    """What shall be deployed; `recognised` says what the folder was taken for."""
+    """What to deploy and how to build it. `description` tells the user what kind of project was detected."""
 
     path: Path
-    """A folder, a WebAssembly module or an image's archive: `prepared` makes a folder of it."""
+    """A directory, a WebAssembly module or an image archive. `stage_plan` turns it into a directory."""
     recognised: str
     specification: Specification
     replicas: int
     activate: bool
     replicas_said: bool = False
-    """Whether the caller or the folder asks for a number of copies."""
+    """Whether the options or colla.toml specify the number of replicas."""
     warnings: tuple[str, ...] = ()
     packages: PackagesWanted | None = None
-    """The Python packages that have to travel with it."""
+    """The Python packages to bundle with the service."""
     runs_on: tuple[str, ...] = ()
-    """Who may run it, by names that only the group knows."""
+    """The members and nodes allowed to run the service, by names that the node resolves later."""
     keeps_said: KeepsSettings = KeepsSettings(data=())
-    """It counts also for folders that only its images name."""
+    """The user's volume settings. They also apply to volumes that only the service's images declare."""
     build: Build | None = None
     from_recipe: bool = False
-    """Whether the engine here makes its image, by the folder's Dockerfile."""
+    """Whether the local container engine builds the image from the directory's Dockerfile."""
     added: dict[str, str] = {}
-    """Files that its command needs beside the folder's own."""
+    """The files that colla adds for the start command, as name -> content."""
     proposal: str = ""
-    """That it seems to write, and how to keep that; for a service that keeps nothing yet."""
+    """A suggestion to add a volume, if the program seems to write data and has no volume."""
 
     def keeping(self, folders: tuple[str, ...]) -> DeployPlan:
-        """The same, keeping the volumes of its image, unless it says itself what is kept. Raises `CollaError("bad_volume")`."""
+        """Return the plan with the image's volume directories made persistent, unless it already has a
+        volume.
+
+        Raises:
+            CollaError: `bad_volume` if the directories or the volume settings are invalid.
+        """
         if self.specification.keeps or not (folders or self.keeps_said.writes):
             return self
         replace = msgspec.structs.replace
@@ -315,9 +352,11 @@ class DeployPlan(msgspec.Struct, frozen=True):
     def request_for(
         self, object_id: str, object_bytes: int, replicas_held: int | None = None
     ) -> DeployRequest:
-        """What is asked of the group, once the folder is stored as an object.
+        """Return the API request that deploys this plan, once its files are stored as the object `object_id`.
 
-        `replicas_held` is what is wanted of the service now, if it exists: kept unless another number is asked for.
+        Args:
+            current_replicas: The existing service's desired replicas. They are kept unless the plan specifies
+                a number.
         """
         replicas = self.replicas if self.replicas_said or not replicas_held else replicas_held
         return DeployRequest(
@@ -332,10 +371,13 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
 
 def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
-    """Recognise the folder at `path`, or the one file that is a whole service: a module or an image's archive.
+    """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a deploy
+    plan.
 
-    Raises `CollaError`: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`, `bad_name`,
-    `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`, `bad_healthcheck`, `bad_volume`.
+    Raises:
+        CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,
+            `bad_name`, `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`,
+            `bad_healthcheck` or `bad_volume`.
     """
     content = NOTHING if path.is_file() else read_content(path)
     settings = _granted(_read_settings(path) if SETTINGS_NAME in content.top else FolderSettings(), said)
@@ -346,7 +388,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     replicas = (SITE_REPLICAS if environment == STATIC else 1) if asked is None else asked
     if not 1 <= replicas <= REPLICAS_MAX:
         raise CollaError(
-            "bad_replicas", f"{replicas} is no number of copies.", f"Choose 1 to {REPLICAS_MAX}."
+            "bad_replicas", f"{replicas} is not a valid number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
         )
     health = msgspec.convert(settings.health, HealthCheck, from_attributes=True)
     if said.health_path is not None:
@@ -354,7 +396,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
     if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
         raise CollaError(
             "bad_healthcheck",
-            "A service's health is checked in one way.",
+            "A service can have only one kind of health check.",
             "Choose one of path, tcp and command.",
         )
     kept = overruled(settings.keeps, said.keep, said.writes, said.replicas)
@@ -394,7 +436,7 @@ def plan_deploy(path: Path, said: Said = NOTHING_SAID) -> DeployPlan:
 def _completed(
     plan: DeployPlan, content: Content, settings: FolderSettings, way: Way, memory_said: int
 ) -> DeployPlan:
-    """With what its way needs: packages, a build, and the room and time that `colla.toml` says nothing of."""
+    """Add the recipe's packages and build, and its limits and start period where colla.toml sets none."""
     replace, path, specification = msgspec.structs.replace, plan.path, plan.specification
     program, packages = specification.environment == PROCESS, None
     if program and not content.brings_modules:
@@ -437,7 +479,7 @@ def _proposal(path: Path, content: Content, specification: Specification) -> str
         why, folder = sign
     else:
         return ""
-    return f"{why}. Unless that is kept, what it writes fails or is lost. {how_to_keep(folder)}"
+    return f"{why}. Without a volume, the service's writes fail or are lost. {how_to_keep(folder)}"
 
 
 def _recognise_file(
@@ -448,12 +490,12 @@ def _recognise_file(
         return WASM, (path.name, *command), "a WebAssembly module"
     if name.endswith(IMAGE_SUFFIXES) and environment in ("", CONTAINER):
         return CONTAINER, command, "a container image"
-    hint = "Unpack it and give the folder." if name.endswith(".zip") else f"Give its folder: {path.parent}"
-    raise CollaError("not_a_directory", f"{path} is a file; a folder is deployed.", hint)
+    hint = "Unpack it and deploy the directory." if name.endswith(".zip") else f"Deploy its directory: {path.parent}"
+    raise CollaError("not_a_directory", f"{path} is a file, but colla deploys directories.", hint)
 
 
 def _granted(settings: FolderSettings, said: Said) -> FolderSettings:
-    """With the memory and the way out that the caller says."""
+    """Return the settings with the caller's memory limit and Internet access applied."""
     limits = msgspec.structs.replace(
         settings.limits, memory_bytes=said.memory_bytes or settings.limits.memory_bytes
     )
@@ -468,8 +510,8 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
         if not USED_PATTERN.fullmatch(use) and use != OUTGOING_USE:
             raise CollaError(
                 "bad_colla_toml",
-                f"{use!r} is nothing that a service can use.",
-                f"Name services, or {OUTGOING_USE} for the Internet.",
+                f"{use!r} is not a valid entry in `uses`.",
+                f"List service names, or {OUTGOING_USE} for the Internet.",
             )
     return uses
 
@@ -486,7 +528,7 @@ def _read_settings(folder: Path) -> FolderSettings:
         from colla.client.mistakes import how_to_write
 
         hint = how_to_write(str(error), FolderSettings)
-        raise CollaError("bad_colla_toml", f"{path} is not right: {error}.", hint) from None
+        raise CollaError("bad_colla_toml", f"{path} is invalid: {error}.", hint) from None
 
 
 def _reject_renamed_keys(path: Path, table: dict[str, Any]) -> None:
@@ -505,16 +547,16 @@ def _reject_renamed_keys(path: Path, table: dict[str, Any]) -> None:
 
 
 def _secrets_of(settings: FolderSettings, environment: str) -> tuple[str, ...]:
-    """The secrets that the service needs. Raises `CollaError`: `bad_secret_name`, `too_many_secrets`, `not_supported`."""
+    """Return the required secret names. Raises `bad_secret_name`, `too_many_secrets` or `not_supported`."""
     names = check_secret_names(settings.secrets)
     both = sorted(set(names) & set(settings.env))
     if both:
-        hint = "Take it out of `[env]`: what stands there can be read by every member."
+        hint = "Remove it from `[env]`, whose values every member can read."
         raise CollaError(
-            "bad_colla_toml", f"{both[0]} is among the secrets and has a value in {SETTINGS_NAME}.", hint
+            "bad_colla_toml", f"{both[0]} is listed as a secret but also has a value in {SETTINGS_NAME}.", hint
         )
     if names and environment == STATIC:
-        raise CollaError("not_supported", "A web site of files runs nothing that could read a secret.")
+        raise CollaError("not_supported", "A static site runs no program, so it cannot use secrets.")
     return names
 
 
@@ -523,24 +565,24 @@ def _command_of(settings: FolderSettings) -> tuple[str, ...]:
 
 
 def _split(line: str) -> tuple[str, ...]:
-    """A command as a person wrote it; by a shell where it needs one."""
+    """Split a command line into arguments, or wrap it in `/bin/sh -c` if it uses shell syntax."""
     line = line.strip()
     if NEEDS_SHELL.search(line):
-        # `exec` lets the program itself get the signals, where the line is a single command.
+        # For a single command, `exec` makes the program receive signals instead of the shell.
         single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
         return ("/bin/sh", "-c", f"exec {line}" if single else line)
     try:
         return tuple(shlex.split(line))
     except ValueError as error:
         raise CollaError(
-            "bad_command", f"The command {line!r} is not right: {error}.", "Close the quotes."
+            "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
         ) from None
 
 
 def _recognise(
     path: Path, content: Content, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str, Way]:
-    """The environment, the command, what the folder is in words, and what else its way needs."""
+    """Return the environment, the command, a description for the user, and the recipe for `path`."""
     if path.is_file():
         return *_recognise_file(path, content, environment, command), PLAIN
     if content.top.intersection(RECIPES) and (environment == CONTAINER or not (environment or command)):
@@ -560,7 +602,7 @@ def _recognise(
         raise CollaError(
             "ambiguous",
             f"{path} can be run in several ways: {'; '.join(names)}.",
-            f"Say which: --command {shlex.quote(way.line)}, or --environment static, or a Procfile with a line `web: …`.",
+            f"Choose one with --command {shlex.quote(way.line)}, with --environment static, or with a Procfile that has a line `web: …`.",
         )
     if not way.line:
         return STATIC, (), f"a web site ({way.source})", msgspec.structs.replace(SITE, build=way.build)
@@ -570,7 +612,9 @@ def _recognise(
 def _recognise_said(
     path: Path, content: Content, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str] | None:
-    """The same where nothing has to be read to know it."""
+    """Return the environment, command and description if options and file names determine them, or
+    else None.
+    """
     modules = [name for name in sorted(content.top) if name.endswith(MODULE_SUFFIX)]
     if environment == WASM or (modules and not environment and not command):
         return _recognise_modules(path, modules, command)
@@ -579,12 +623,12 @@ def _recognise_said(
     if environment == CONTAINER:
         raise _not_an_image(path)
     if environment not in ("", STATIC, PROCESS):
-        # A kind that somebody attached: only its own program knows what it needs of the folder.
+        # This is a custom environment, and only its implementation knows which files it needs.
         check_kind(environment)
         return environment, command, f"a service of the environment {environment}"
     if environment == STATIC:
         if command:
-            hint = "Leave the command out, or choose the environment process."
+            hint = "Remove the command, or use --environment process."
             raise CollaError("bad_command", "A static web site runs no command.", hint)
         return STATIC, (), "a web site"
     return (PROCESS, command, "a program") if command else None
@@ -593,13 +637,13 @@ def _recognise_said(
 def _recognise_modules(
     path: Path, modules: list[str], command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str]:
-    """A folder with a module at its top; its other files are what the module reads."""
+    """Choose the WebAssembly module to run from the directory's top level. The other files are its data."""
     if command and command[0] not in modules:
-        hint = f"Name one of: {', '.join(modules)}." if modules else "Put the module at its top."
-        raise CollaError("bad_command", f"{path} has no module {command[0]!r} at its top.", hint)
+        hint = f"Name one of: {', '.join(modules)}." if modules else "Put the module at the top level of the directory."
+        raise CollaError("bad_command", f"{path} has no module {command[0]!r} at its top level.", hint)
     if not command and len(modules) != 1:
-        hint = "Say which: --environment wasm --command NAME.wasm"
-        what = f"has several modules: {', '.join(modules)}" if modules else "has no .wasm module at its top"
+        hint = "Choose one with: --environment wasm --command NAME.wasm"
+        what = f"has several modules: {', '.join(modules)}" if modules else "has no .wasm module at its top level"
         raise CollaError("ambiguous" if modules else "not_recognized", f"{path} {what}.", hint)
     return WASM, command or (modules[0],), f"a WebAssembly module ({(command or modules)[0]})"
 
@@ -608,7 +652,7 @@ def _not_an_image(path: Path) -> CollaError:
     hint = (
         "Build the image, save it, and deploy the archive: podman build -t it . && podman save -o it.tar it"
     )
-    return CollaError("not_recognized", f"{path} is no image of a container.", hint)
+    return CollaError("not_recognized", f"{path} is not a container image.", hint)
 
 
 def _not_recognised(path: Path, content: Content, environment: str) -> CollaError:
@@ -622,35 +666,35 @@ def _not_recognised(path: Path, content: Content, environment: str) -> CollaErro
     archives = [name for name in sorted(content.top) if name.endswith(IMAGE_SUFFIXES)]
     if archives:
         hint = f"If it is a container image, deploy that file: colla deploy {shlex.quote(str(path / archives[0]))}"
-        return CollaError("not_recognized", f"{path} has an archive at its top and nothing to run.", hint)
+        return CollaError("not_recognized", f"{path} contains an archive but nothing to run.", hint)
     if environment == PROCESS:
         return CollaError(
             "not_recognized",
-            f"Nothing in {path} says which command starts the program.",
-            "Give --command 'python3 app.py', or a Procfile with a line `web: …`.",
+            f"The command that starts the program in {path} could not be detected.",
+            "Pass --command 'python3 app.py', or add a Procfile with a line `web: …`.",
         )
     for name in BUILT_FOLDERS:
         if f"{name}/index.html" in content.second:
-            hint = f"Deploy that folder: colla deploy {shlex.quote(str(path / name))}"
+            hint = f"Deploy that directory: colla deploy {shlex.quote(str(path / name))}"
             return CollaError("not_recognized", f"{path} has its index.html in {name}/.", hint)
     if pages := tuple(name for name in sorted(content.top) if name.lower().endswith((".html", ".htm"))):
         return CollaError(
             "not_recognized",
             f"{path} has {_some(pages)}, but no index.html.",
-            "Rename its first page to index.html, or say --environment static; a program needs --command '…'.",
+            "Rename the start page to index.html, or pass --environment static. For a program, pass --command '…'.",
         )
     return CollaError(
         "not_recognized",
-        f"{path} has no index.html, Procfile or Dockerfile, and no program in Python, Node.js or PHP that is known to serve.",
+        f"{path} has no index.html, Procfile or Dockerfile, and no recognized Python, Node.js or PHP server.",
         "Serve its files as they are with --environment static, or run a program with --command 'python3 app.py'.",
     )
 
 
 def _warnings(content: Content, environment: str) -> Iterator[str]:
     if environment == STATIC and content.databases:
-        yield f"SQLite: {_some(content.databases)}. Everybody who may read the site can fetch it."
+        yield f"SQLite: {_some(content.databases)}. Anyone who can access the site can download it."
     if content.private:
-        yield f"{_some(content.private)} will be stored too, and every member can read it. Is that meant?"
+        yield f"{_some(content.private)} will be uploaded too, and every member can read it. Remove it if that is not intended."
 
 
 def _some(names: tuple[str, ...], shown: int = 3) -> str:
@@ -659,17 +703,17 @@ def _some(names: tuple[str, ...], shown: int = 3) -> str:
 
 
 def _name_from(path: Path) -> str:
-    """A DNS label from the name of the folder or file; raises `CollaError("bad_name")` when nothing is left of it."""
+    """Derive a service name from a path. Raises `CollaError` (`bad_name`) if no valid characters remain."""
     name = name_like(path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name)
     if not name:
         raise CollaError(
-            "bad_name", f"The name of {path} makes no name for a service.", "Give one with --name."
+            "bad_name", f"A service name cannot be derived from {path}.", "Pass one with --name."
         )
     return name
 
 
 def name_like(text: str) -> str:
-    """The DNS label that is most like a text; empty when nothing is left of it."""
+    """Convert `text` to a valid DNS label. The result is empty if the text has no ASCII letters or digits."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:NAME_CHARACTERS_MAX].strip("-")
 
 

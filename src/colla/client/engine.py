@@ -1,7 +1,7 @@
-"""Images by their name or from a Dockerfile, through the container engine of the computer that deploys.
+"""Pulls and builds container images with Podman or Docker on the deploying machine.
 
-The engine's own program is run, so that its logins, mirrors and caches count as they do for its owner. Only this computer ever
-talks to a registry: the group's computers get images from each other.
+The engine's own CLI is used, so the user's logins, mirrors and caches apply. Only the deploying machine
+contacts a registry. Nodes get images from each other.
 """
 
 from __future__ import annotations
@@ -28,21 +28,24 @@ _FROM: Final = re.compile(
 _COPY_FROM: Final = re.compile(r"^(\s*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
 _STAGE: Final = re.compile(r"^\s*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
 _HINTS: Final = (
-    ("toomanyrequests|rate limit", "The registry wants a pause: try later, or log in with `{engine} login`."),
+    ("toomanyrequests|rate limit", "The registry's rate limit was reached. Try again later, or log in with `{engine} login`."),
     (
         "no image found in|no matching manifest",
-        "It is not made for this kind of processor: choose another tag.",
+        "The image is not available for this CPU architecture. Choose another tag.",
     ),
-    ("docker daemon|docker.sock", "Start Docker, and see that `docker ps` works for you."),
+    ("docker daemon|docker.sock", "Start Docker, and check that `docker ps` works for your user."),
     ("denied|unauthorized|authentication", "Check its name; if it is private, log in with `{engine} login`."),
     ("manifest unknown|name unknown|not found", "Check its name and its tag."),
-    ("no space left", "Make room on this disk: `{engine} image prune`."),
-    ("", "See that this computer reaches the registry: `{engine} pull {name}`."),
+    ("no space left", "Free disk space, for example with `{engine} image prune`."),
+    ("", "Check that this machine can reach the registry: `{engine} pull {name}`."),
 )
 
 
 def full_name(name: str) -> str:
-    """The name with the registry that Docker means by it; Podman on Debian refuses short ones."""
+    """Return an image name with the registry that Docker would assume.
+
+    Podman on Debian rejects short names.
+    """
     first, slash, _ = name.partition("/")
     if not slash:
         return f"docker.io/library/{name}"
@@ -50,12 +53,18 @@ def full_name(name: str) -> str:
 
 
 def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
-    """Write that image into the new `folder`; `say` hears how it goes. Blocks. Raises `CollaError`.
+    """Pull an image and unpack it into the new `directory`. This blocks.
 
-    As with Compose, one that the engine has is not fetched again, unless its tag is `latest` or a platform is named.
+    As in Compose, an image that the engine already has is not pulled again, unless its tag is `latest` or
+    `platform` is given.
+
+    Args:
+        report: Receives progress messages.
+    Raises:
+        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
     """
     if not _NAME.fullmatch(name):
-        raise CollaError("bad_image", f"{name!r} is no name of an image.", "One is postgres:16.")
+        raise CollaError("bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16.")
     engine, full = _engine(), full_name(name)
     asked = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
     missing, said = _run([engine, "image", "inspect", "--format", asked, name])
@@ -70,14 +79,16 @@ def pull_image(name: str, folder: Path, say: Say, platform: str = "") -> None:
             text = f"The image {name} cannot be fetched: {said[-1].removeprefix('Error: ')}"
             raise CollaError("image_not_pulled", text, hint.format(engine=engine, name=full))
         if failed:
-            say(f"No newer {name} can be fetched: the one that is here is taken.")
+            say(f"Could not pull a newer {name}, so the local image is used.")
         else:
             here = full
     _save(engine, here, folder)
 
 
 def _is_for(made_for: str, platform: str) -> bool:
-    """Whether an image for `linux/arm64` does where `linux/arm64/v8`, `aarch64` or nothing is asked for."""
+    """Return whether an image for, say, `linux/arm64` satisfies `linux/arm64/v8`, `aarch64` or no
+    platform.
+    """
     parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
     return platform in ("", "linux") or made_for.partition("/")[2] in parts
 
@@ -91,7 +102,16 @@ def build_image(
     target: str = "",
     platform: str = "",
 ) -> None:
-    """Build `context` and write the image into the new `folder`; `dockerfile` counts from `context`. Blocks. Raises `CollaError`."""
+    """Build an image from the directory `context` and unpack it into the new `directory`. This blocks.
+
+    Args:
+        report: Receives the build's output, line by line.
+        dockerfile: The Dockerfile's path, relative to `context`.
+        args: The build arguments.
+        target: The build stage to produce.
+    Raises:
+        CollaError: `no_engine`, `image_not_built` or `bad_image`.
+    """
     engine = _engine()
     usual = "Containerfile" if (context / "Containerfile").exists() else "Dockerfile"
     recipe = context / (dockerfile or usual)
@@ -115,17 +135,17 @@ def build_image(
         if engine == "podman":
             used = Path(scratch) / "Dockerfile"
             used.write_text(with_full_names(text, args or {}), errors="surrogateescape")
-            # Its own format would drop HEALTHCHECK and SHELL.
+            # Podman's default OCI format would drop HEALTHCHECK and SHELL.
             words.append("--format=docker")
         failed, said = _run([*words, f"--file={used}", str(context.absolute())], say)
         if failed:
-            text = "\n  ".join([f"{recipe} does not build:", *said])
-            raise CollaError("image_not_built", text, "Mend the step that failed, and deploy again.")
+            text = "\n  ".join([f"The build of {recipe} failed:", *said])
+            raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")
         _save(engine, number.read_text().strip(), folder)
 
 
 def with_full_names(dockerfile: str, args: Mapping[str, str]) -> str:
-    """The Dockerfile, naming its images as `full_name` does."""
+    """Return the Dockerfile's text with fully qualified image names in `FROM` and `COPY --from`."""
     stages = {"scratch", *map(str.lower, _STAGE.findall(dockerfile))}
     defaults = re.findall(r"""^\s*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
     values = dict(reversed(defaults)) | dict(args)
@@ -141,7 +161,10 @@ def with_full_names(dockerfile: str, args: Mapping[str, str]) -> str:
 
 
 def remove_with_volumes(folder: Path) -> None:
-    """Delete a node's folder: what containers wrote into it belongs to ids that only the engine has. Raises `OSError`."""
+    """Delete a node's directory, using Podman for files that belong to container user IDs.
+
+    Raises `OSError`.
+    """
     try:
         shutil.rmtree(folder)
     except PermissionError:
@@ -153,8 +176,8 @@ def _engine() -> str:
     for engine in ("podman", "docker"):
         if shutil.which(engine):
             return engine
-    text = "Images are fetched and built by a container engine, and there is none on this computer."
-    raise CollaError("no_engine", text, "Install Podman (`sudo apt install podman`), or deploy where one is.")
+    text = "Pulling and building images requires a container engine, and none is installed on this machine."
+    raise CollaError("no_engine", text, "Install Podman (`sudo apt install podman`), or deploy from a machine that has Podman or Docker.")
 
 
 def _option(name: str, value: str) -> list[str]:
@@ -167,13 +190,13 @@ def _save(engine: str, image: str, folder: Path) -> None:
         archive = Path(scratch) / "image.tar"
         failed, said = _run([engine, "save", f"--output={archive}", image])
         if failed:
-            text = f"{engine} does not hand over the image: {said[-1]}"
-            raise CollaError("bad_image", text, f"See that there is room in {folder.parent}.")
+            text = f"{engine} could not export the image: {said[-1]}"
+            raise CollaError("bad_image", text, f"Check that there is free space in {folder.parent}.")
         unpack_image(archive, folder)
 
 
 def _run(words: list[str], say: Say | None = None) -> tuple[int, list[str]]:
-    """Its exit code and its last lines, one at least."""
+    """Run a command, and return its exit code and its last output lines (at least one)."""
     last: deque[str] = deque(maxlen=LAST_LINES_MAX)
     with subprocess.Popen(
         words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
@@ -184,4 +207,4 @@ def _run(words: list[str], say: Say | None = None) -> tuple[int, list[str]]:
                 last.append(line)
                 if say is not None:
                     say(line)
-    return process.returncode, list(last) or ["it does not say why"]
+    return process.returncode, list(last) or ["no error message was printed"]

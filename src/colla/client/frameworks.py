@@ -1,7 +1,8 @@
-"""How the project in a folder is started or built, as its framework means it.
+"""Detects how to build and start a project from its framework's conventions, as a buildpack does.
 
-Files are read, never run. Imports tell which kind of application a file has, never which packages are needed. Invariant: a program that
-starts a server in a way of its own is left to do so; it is found where it listens.
+Files are only read, and never run. Imports identify the kind of application, but never determine which
+packages are needed. A program that starts its own server is left to do so, and colla discovers the port that
+it listens on.
 """
 
 from __future__ import annotations
@@ -21,36 +22,52 @@ from colla.model.errors import CollaError
 MIB: Final = 1 << 20
 SOURCE_BYTES_MAX: Final = 1 << 20
 SOURCES_MAX: Final = 200
-"""So many files of a folder are read, and so much of each."""
+"""The most source files that are read from a directory. Each is read up to `SOURCE_BYTES_MAX`."""
 
 
 class Build(msgspec.Struct, frozen=True):
-    """Commands to run in the folder first. `output`: where they usually leave a web site; empty for a program."""
+    """The commands that build a project before it is deployed.
+
+    Attributes:
+        output: The directory in which the build usually writes a static site. Empty for a program.
+    """
 
     commands: tuple[tuple[str, ...], ...]
     output: str = ""
 
 
 class Way(msgspec.Struct, frozen=True):
-    """What `source` suggests: a command `line`, or none for a web site. `settled` when it leaves no doubt."""
+    """One detected way to build and run a project.
+
+    Attributes:
+        command_line: The start command. Empty for a static site.
+        source: What the detection is based on, for messages to the user.
+        is_definitive: Whether the evidence is strong enough to rule out other recipes.
+    """
 
     line: str
     source: str
     settled: bool = False
     build: Build | None = None
     framework: str = ""
-    """The Python package without which it cannot run."""
+    """The Python framework package that the program requires."""
     server: str = ""
-    """The Python package that `line` needs, whether or not the folder names it."""
+    """The Python server package that the start command needs, even if the project does not list it."""
     added: dict[str, str] = {}
-    """Files of ours that `line` needs beside the folder's own."""
+    """The files that colla adds for the start command, as name -> content."""
     memory_bytes: int = 128 * MIB
     local_only: bool = False
-    """Whether it answers to names below `localhost` alone: gateways have to translate all others."""
+    """Whether the program accepts only `localhost` host names, so that gateways must rewrite all others."""
 
 
 def ways_of(folder: Path, top: frozenset[str]) -> list[Way]:
-    """All that the names at its top suggest; several are a question to its owner. Raises `CollaError`: `unreadable`, `not_recognized`."""
+    """Return the ways to run the project in `directory`. If there are several, the user must choose.
+
+    Args:
+        top_level: The names of the entries in `directory`.
+    Raises:
+        CollaError: `unreadable` or `not_recognized`.
+    """
     if "Procfile" in top:
         return [Way(_procfile_line(folder / "Procfile"), "Procfile", True)]
     found = [*_node_ways(folder, top), *_python_ways(folder, top), *_php_ways(folder, top)]
@@ -68,12 +85,12 @@ def _procfile_line(path: Path) -> str:
             kinds.append(kind.strip())
     found = f" (it has: {', '.join(kinds)})" if kinds else ""
     raise CollaError(
-        "not_recognized", f"{path} has no line `web: COMMAND`{found}.", "Add one, or give --command."
+        "not_recognized", f"{path} has no line `web: COMMAND`{found}.", "Add one, or pass --command."
     )
 
 
 def _text(path: Path) -> str:
-    """The beginning of a file; empty where there is none."""
+    """Return the first `SOURCE_BYTES_MAX` characters of a file, or "" if it does not exist."""
     if not path.is_file():
         return ""
     with path.open(encoding="utf-8-sig", errors="replace") as file:
@@ -111,7 +128,7 @@ SERVES: Final = re.compile(r"\b(run|run_app|run_server|serve|serve_forever|launc
 ONLY_SERVES: Final = re.compile(
     r"(import|from) |(port|host|debug) = |print\(|((app|application|uvicorn)\.)?run\("
 )
-# One process with threads: several would each have a memory of their own.
+# Use one process with threads, because several processes would not share in-memory state.
 GUNICORN: Final = "python3 -m gunicorn --bind $HOST:$PORT --workers 1 --threads 16 --graceful-timeout 3"
 UVICORN: Final = "python3 -m uvicorn --host $HOST --port $PORT"
 STREAMLIT: Final = (
@@ -154,7 +171,7 @@ def _python_ways(folder: Path, top: frozenset[str]) -> list[Way]:
     found = {path: way for path in paths if (way := _application(path, _text(folder / path), imported))}
     scripts: list[str] = [name for name in PYTHON_STARTS if name in top]
     best = [path for path in found if _rank(path) == min(map(_rank, found))]
-    # A script of a usual name that serves knows best what has to be done before.
+    # Prefer a conventionally named script that starts a server, because it may do setup work first.
     leads = [name for name in scripts if Path(name) not in found and SERVES.search(_text(folder / name))]
     if best and not leads:
         return [found[path] for path in best]
@@ -184,7 +201,7 @@ def _imports(text: str) -> set[str]:
 
 
 def _application(path: Path, text: str, project_imports: set[str]) -> Way | None:
-    """How the application in this file is served; None if it has none."""
+    """Return the recipe that serves the application in this Python file, or None if it has none."""
     imports, file = _imports(text), shlex.quote(str(path))
     if "streamlit" in imports:
         line = f"python3 -m streamlit run {file} {STREAMLIT}"
@@ -198,7 +215,7 @@ def _application(path: Path, text: str, project_imports: set[str]) -> Way | None
     try:
         body = ast.parse(text).body
     except (SyntaxError, ValueError, RecursionError):
-        return script if framework in imports else None  # Python itself says best what is wrong.
+        return script if framework in imports else None  # Python's own error will explain the problem best.
     name, asynchronous = _object_in(body, framework)
     if not name:
         return None
@@ -217,7 +234,7 @@ def _application(path: Path, text: str, project_imports: set[str]) -> Way | None
 
 
 def _object_in(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
-    """What the application is called, a factory with `()`, and whether it is one of ASGI."""
+    """Return the name of the application object (with `()` for a factory), and whether it uses ASGI."""
     found: dict[str, bool] = {}
     for statement in body:
         if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -237,7 +254,9 @@ def _object_in(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
 
 
 def _starts_itself(body: list[ast.stmt]) -> bool:
-    """Whether importing it would never end, or would leave out something that it does when it is run."""
+    """Return whether importing the module would block forever, or would skip work that it does as a
+    script.
+    """
     for statement in body:
         if isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test):
             if not all(ONLY_SERVES.match(ast.unparse(one)) for one in statement.body):
@@ -256,7 +275,7 @@ LOCKS: Final = {"pnpm-lock.yaml": "pnpm", "yarn.lock": "yarn", "bun.lock": "bun"
 FOR_DEVELOPERS: Final = re.compile(
     r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|parcel|webpack|gatsby|docusaurus|eleventy|hexo)(?![\w./])"
 )
-"""Tools that make a web site; what they start is for whoever writes it."""
+"""Matches static site build tools. A start script that uses one runs a development server."""
 
 
 def _node_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
@@ -329,7 +348,7 @@ def _php_ways(folder: Path, top: frozenset[str]) -> Iterator[Way]:
         yield Way(f"{PHP} -t {root or '.'} .colla-router.php", "PHP", True, build, added=router)
 
 
-# -- web sites that are made of something else
+# -- static site generators
 
 GENERATORS: Final = (
     *(({name}, "mkdocs build", "site") for name in ("mkdocs.yml", "mkdocs.yaml")),
@@ -342,7 +361,7 @@ GENERATORS: Final = (
     ({"conf.py", "index.rst"}, "sphinx-build . _build/html", "_build/html"),
     ({"pelicanconf.py"}, "pelican content", "output"),
 )
-"""The names by which each is known, its command, and where it leaves the site."""
+"""For each generator: the file names that identify it, its build command, and its output directory."""
 
 
 def _site_ways(top: frozenset[str]) -> Iterator[Way]:
@@ -351,7 +370,7 @@ def _site_ways(top: frozenset[str]) -> Iterator[Way]:
             yield Way("", line, True, Build((tuple(line.split()),), output))
 
 
-# -- programs that write
+# -- programs that write data
 
 WRITERS: Final = (
     (r"\bnode-red\b", "Node-RED saves its flows", "~"),
@@ -371,11 +390,13 @@ WRITERS: Final = (
         ".",
     ),
 )
-"""What shows in its command, dependencies or sources; what that means; and the folder to keep."""
+"""For each: a regex for the command, dependencies or sources, an explanation, and the directory to
+persist.
+"""
 
 
 def sign_of_writing(folder: Path, command: tuple[str, ...]) -> tuple[str, str] | None:
-    """Why the program seems to write what should last, and the folder to keep."""
+    """Return why the program seems to write persistent data and which directory needs a volume, or None."""
     sources = [path for suffix in ("py", "js", "mjs", "php") for path in _sources(folder, suffix)]
     texts = [
         " ".join(command),
@@ -383,7 +404,7 @@ def sign_of_writing(folder: Path, command: tuple[str, ...]) -> tuple[str, str] |
         *(_text(folder / path) for path in sources),
     ]
     if any("COLLA_DATA" in text for text in texts):
-        return "It asks for $COLLA_DATA", "/data"
+        return "It reads $COLLA_DATA", "/data"
     return next(
         ((why, kept) for sign, why, kept in WRITERS if any(re.search(sign, text) for text in texts)), None
     )

@@ -1,7 +1,8 @@
-"""Where a computer keeps its groups: one folder per group under the platform's data folder, or COLLA_HOME.
+"""The layout of colla's data directory, which has one subdirectory for each group.
 
-A group's folder holds its keys, settings, database, objects, sockets and log. Its name on this computer is the
-group's name, with a number when two groups of the same name were joined.
+The data directory is `$COLLA_HOME`, or else the platform's directory for user data. A group directory holds
+the node's keys, settings, database, objects, sockets and log. It is named after the group, with a number
+added if this machine joined two groups of the same name.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
 PID_NAME = "node.pid"
 STOPPING = "stopping: "
-"""What a node says in its log behind this, `colla down` and `colla group leave` pass on."""
+"""The prefix of the node's log messages that `colla down` and `colla group leave` show to the user."""
 LEFT_FOLDER = "left"
 
 
 def home(override: Path | None = None) -> Path:
-    """The folder of all groups: `override`, else $COLLA_HOME, else the platform's data folder."""
+    """Return the data directory: `override`, else `$COLLA_HOME`, else the platform's user data directory."""
     if override is not None:
         return override
     if os.environ.get(HOME_VARIABLE):
@@ -33,17 +34,20 @@ def home(override: Path | None = None) -> Path:
 
 
 def groups(base: Path) -> list[Path]:
-    """The folders of the groups on this computer, sorted by name."""
+    """Return the group directories in the data directory `base`, sorted by name."""
     if not base.is_dir():
         return []
-    # A folder whose name begins with a dot is not whole yet.
+    # A directory whose name starts with a dot is still being created.
     return sorted(path.parent for path in base.glob(f"[!.]*/{SETTINGS_NAME}"))
 
 
 def find_group(base: Path, name: str | None) -> Path:
-    """The folder of the named group, or of the only one.
+    """Return the directory of the group called `name`, or of the only group if `name` is None.
 
-    Raises `CollaError`: `no_group`, `unknown_group`, or `which_group` when there are several and none is named.
+    Args:
+        base: The data directory.
+    Raises:
+        CollaError: `no_group`, `unknown_group`, or `which_group` if there are several and `name` is None.
     """
     found = groups(base)
     if name is not None:
@@ -51,23 +55,23 @@ def find_group(base: Path, name: str | None) -> Path:
             if path.name == name:
                 return path
         known = ", ".join(path.name for path in found) or "none"
-        raise CollaError("unknown_group", f"This computer is not in a group {name!r} (it is in: {known}).")
+        raise CollaError("unknown_group", f"This machine is not in a group called {name!r} (its groups: {known}).")
     if not found:
         raise CollaError(
             "no_group",
-            "This computer is in no group yet.",
-            "Found one with `colla group create NAME`, or join one with `colla join`.",
+            "This machine is not in any group yet.",
+            "Create one with `colla group create NAME`, or join one with `colla join`.",
         )
     if len(found) > 1:
         names = ", ".join(path.name for path in found)
         raise CollaError(
-            "which_group", f"This computer is in several groups: {names}.", "Say which with `--group NAME`."
+            "which_group", f"This machine is in several groups: {names}.", "Choose one with `--group NAME`."
         )
     return found[0]
 
 
 def put_aside(folder: Path) -> Path:
-    """Take the folder of a group that was left out of the groups of this computer; returns where it is kept."""
+    """Move the directory of a group that this node has left into the archive, and return its new path."""
     aside = folder.parent / LEFT_FOLDER / f"{folder.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     aside.parent.mkdir(mode=0o700, exist_ok=True)
     return folder.rename(aside)

@@ -1,8 +1,10 @@
-"""Image archives unpacked for the group: `docker save`, `podman save` (both formats) and OCI archives, compressed or not.
+"""Unpacks image archives from `docker save`, `podman save` (both formats) and OCI tools, compressed or not.
 
-The result is a folder with `manifest.json` and the image's configuration and layers named by their SHA-256, so that images which share
-layers share what travels and what is stored. Names and tags are left behind. Nothing of the archive is trusted: every file is
-named by what it contains, and nothing is written but under such a name.
+The result is a directory with `manifest.json` and with the image's configuration and layers named by their
+SHA-256. Images that share layers therefore share transfers and storage. Image names and tags are dropped.
+
+The archive is untrusted. Every file from it is written under the hash of its content, never under a name that
+the archive chooses.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ LAYERS_MAX: Final = 128
 META_BYTES_MAX: Final = 4 << 20
 BLOCK_BYTES: Final = 1 << 20
 LINKS_MAX: Final = 8
-HOW: Final = "Make one with `podman save -o image.tar NAME` or `docker save -o image.tar NAME`."
+HOW: Final = "Create an image archive with `podman save -o image.tar NAME` or `docker save -o image.tar NAME`."
 _INDEXES: Final = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -41,7 +43,7 @@ class _Saved(msgspec.Struct, rename="pascal"):
 
 
 class _Descriptor(msgspec.Struct, rename="camel"):
-    """A reference of the OCI image layout."""
+    """A content descriptor of the OCI image layout."""
 
     digest: str
     media_type: str = ""
@@ -57,7 +59,11 @@ class _Manifest(msgspec.Struct):
 
 
 def unpack_image(archive: Path, folder: Path) -> None:
-    """Write the archive's one image into the empty `folder`. Raises `CollaError("bad_image")`."""
+    """Unpack the only image in `archive` into the empty `directory`.
+
+    Raises:
+        CollaError: `bad_image` if the archive is invalid or does not hold exactly one image.
+    """
     try:
         with tarfile.open(archive, "r:*") as opened:
             members = {}
@@ -73,18 +79,21 @@ def unpack_image(archive: Path, folder: Path) -> None:
 
 
 def volumes(folder: Path) -> tuple[str, ...]:
-    """Where the unpacked image keeps what shall outlive a container. Raises `CollaError`."""
+    """Return the `VOLUME` paths of the image unpacked in `directory`. Raises `CollaError` (`bad_image`)."""
     return tuple(sorted(_declared(folder, "Volumes")))
 
 
 def exposed(folder: Path) -> tuple[int, ...]:
-    """The TCP ports at which the unpacked image says that it listens. Raises `CollaError`."""
+    """Return the TCP ports that the image unpacked in `directory` exposes.
+
+    Raises `CollaError` (`bad_image`).
+    """
     numbers = [one.removesuffix("/tcp") for one in _declared(folder, "ExposedPorts")]
     return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
 
 
 def _declared(folder: Path, key: str) -> list[str]:
-    """The names in one table of its configuration."""
+    """Return the keys of the mapping `key` in the image's configuration."""
     (entry,) = msgspec.json.decode((folder / "manifest.json").read_bytes(), type=list[_Saved])
     path = folder / entry.config
     if path.stat().st_size > META_BYTES_MAX:
@@ -92,7 +101,7 @@ def _declared(folder: Path, key: str) -> list[str]:
     try:
         config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]).get("config")
     except msgspec.DecodeError as error:
-        raise _bad(folder, f"its configuration is not right ({error})") from None
+        raise _bad(folder, f"its configuration is invalid ({error})") from None
     names = config.get(key) if isinstance(config, dict) else None
     return list(names) if isinstance(names, dict) else []
 
@@ -111,14 +120,14 @@ class _Unpacking:
         if "manifest.json" in self._members:
             saved = self._decoded("manifest.json", list[_Saved])
             if len(saved) != 1:
-                raise _bad(self._archive, f"it holds {len(saved)} images, and one is deployed")
+                raise _bad(self._archive, f"it holds {len(saved)} images instead of exactly one")
             config, layers = saved[0].config, saved[0].layers
         elif "index.json" in self._members:
             config, layers = self._of_layout(self._decoded("index.json", _Index))
         else:
-            raise _bad(self._archive, "it is no image: neither manifest.json nor index.json is in it")
+            raise _bad(self._archive, "it is not an image, because it has neither manifest.json nor index.json")
         if not 0 < len(layers) <= LAYERS_MAX:
-            raise _bad(self._archive, f"it has {len(layers)} layers; 1 to {LAYERS_MAX} are possible")
+            raise _bad(self._archive, f"it has {len(layers)} layers, but must have 1 to {LAYERS_MAX}")
         (self._folder / "blobs" / "sha256").mkdir(parents=True)
         entry = {
             "Config": self._write(config),
@@ -128,14 +137,17 @@ class _Unpacking:
         (self._folder / "manifest.json").write_bytes(msgspec.json.encode([entry]))
 
     def _of_layout(self, index: _Index) -> tuple[str, list[str]]:
-        """Follow the layout to its one image; nested indexes are followed once."""
+        """Return the paths of the configuration and layers of the only image.
+
+        One nested index is followed.
+        """
         found = index.manifests
         if len(found) == 1 and found[0].media_type in _INDEXES:
             found = self._decoded(_blob(found[0].digest), _Index).manifests
         if len(found) != 1:
             raise _bad(
                 self._archive,
-                f"it holds {len(found)} images (for several architectures?), and one is deployed",
+                f"it holds {len(found)} images (possibly for several architectures) instead of exactly one",
             )
         manifest = self._decoded(_blob(found[0].digest), _Manifest)
         return _blob(manifest.config.digest), [_blob(layer.digest) for layer in manifest.layers]
@@ -148,10 +160,13 @@ class _Unpacking:
         try:
             return msgspec.json.decode(data, type=kind)
         except msgspec.DecodeError as error:
-            raise _bad(self._archive, f"{name} is not right ({error})") from None
+            raise _bad(self._archive, f"{name} is invalid ({error})") from None
 
     def _open(self, name: str) -> IO[bytes]:
-        """The content of a member; older `docker save` writes a layer that comes twice as a link."""
+        """Open an archive member, following symlinks.
+
+        Older `docker save` versions use them for repeated layers.
+        """
         path = posixpath.normpath(name)
         for _ in range(LINKS_MAX):
             member = self._members.get(path)
@@ -162,10 +177,10 @@ class _Unpacking:
                 assert opened is not None, "a file of an archive has a content"
                 return opened
             path = posixpath.normpath(posixpath.join(posixpath.dirname(path), member.linkname))
-        raise _bad(self._archive, f"{name} is not in it")
+        raise _bad(self._archive, f"{name} is missing from the archive")
 
     def _write(self, name: str) -> str:
-        """Store a member under the hash of its content; returns that name."""
+        """Write an archive member under the hash of its content, and return that relative path."""
         if name in self._written:
             return self._written[name]
         fresh = self._folder / "blobs" / "new"

@@ -1,4 +1,6 @@
-"""What the deployer's own files show of a failure: why one cannot be executed, and how a line of colla.toml is written."""
+"""Diagnoses problems in the user's local files: programs that cannot be executed, and errors in
+colla.toml.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ NOT_EXECUTED: Final = re.compile(
     rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME}: (?:No such file|not found|Exec format|cannot execute)"
 )
 PROCESSORS: Final = {3: "32-bit x86", 40: "32-bit ARM", 62: "x86_64", 183: "aarch64 (ARM)", 243: "RISC-V"}
-"""By `e_machine` of ELF."""
+"""Architecture names by the `e_machine` field of the ELF header."""
 SYSTEMS: Final = {b"MZ": "Windows", b"\xcf\xfa\xed\xfe": "macOS"}
 LINES: Final = {
     "replicas = 2": ("replicas", "copies", "instances"),
@@ -29,17 +31,22 @@ LINES: Final = {
     'command = "python3 app.py"': ("command", "cmd", "start", "run"),
     'env.NAME = "value"': ("env",),
 }
-"""Lines of colla.toml, and the words by which options and other tools lead people to try them."""
+"""Example lines of colla.toml, each with the keys that users of flags or other tools might try instead."""
 VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"…"', "array": '["…"]'}
 
 
 def examined(failure: FailureReport, folder: Path) -> FailureReport:
-    """The same with the one cause, where a file of `folder` could not be executed and its first bytes say why."""
+    """Return `failure` with a more precise cause if it is about a file in `directory` that cannot be
+    executed.
+
+    The file's first bytes reveal Windows line endings, a wrong interpreter, or another architecture. If they
+    reveal nothing, `failure` is returned unchanged.
+    """
     said = "\n".join((failure.ending, *failure.lines[-1:]))
     if not (found := NOT_EXECUTED.search(said)) or "/" not in found[1]:
         return failure
     name = found[1].replace("/app/", "./", 1) if found[1].startswith("/app/") else found[1]
-    # The name is another computer's word.
+    # The path comes from another node and is untrusted.
     if name.startswith(("/", "-")) or ".." in name:
         return failure
     try:
@@ -57,28 +64,33 @@ def examined(failure: FailureReport, folder: Path) -> FailureReport:
 def _shown_by(head: bytes, name: str, node: str, foreign: bool) -> tuple[str, str] | None:
     if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
         return (
-            f"{name} has the line ends of Windows.",
-            f"Save it with LF, or run in its folder: dos2unix {name}",
+            f"{name} has Windows line endings.",
+            f"Save it with LF line endings, or run this in the project directory: dos2unix {name}",
         )
     if not foreign:
         if named := re.match(rf"#! *{NAME}", head.decode("ascii", "replace")):
-            return f"{name} asks for {named[1]}, which {node} does not give it.", "Correct its first line."
+            return f"{name} needs the interpreter {named[1]}, which is not available on {node}.", "Correct its first line."
         return None
     made_for = next((system for magic, system in SYSTEMS.items() if head.startswith(magic)), None)
     if head.startswith(b"\x7fELF"):
         made_for = PROCESSORS.get(int.from_bytes(head[18:20], "little"))
     if made_for:
         return (
-            f"{name} is made for {made_for}, and {node} has another kind of processor or system.",
-            f"Build or fetch it for what `uname -sm` says on {node}, or name other computers with --allow.",
+            f"{name} was built for {made_for}, but {node} has another CPU architecture or operating system.",
+            f"Build or download it for the platform that `uname -sm` prints on {node}, or choose other nodes with --allow.",
         )
     if b"\0" not in head and not head.startswith(b"#!"):
-        return f"{name} does not say what runs it.", "Give it a first line such as: #!/bin/sh"
+        return f"{name} has no `#!` line that names its interpreter.", "Add a first line such as: #!/bin/sh"
     return None
 
 
 def how_to_write(error: str, settings: type) -> str:
-    """The next step, from what msgspec says of a TOML file that is no `settings`."""
+    """Return a hint on how to fix a TOML file that msgspec rejected.
+
+    Args:
+        error: The text of msgspec's error.
+        settings: The struct type that the file should match.
+    """
     at = re.search(r"at `\$\.([\w.]+)`", error)
     unknown = re.search(r"unknown field `(.*?)`", error)
     path = at[1].split(".") if at else []
@@ -94,14 +106,14 @@ def how_to_write(error: str, settings: type) -> str:
             tried, keys, 1, 0.8
         )
         if near:
-            return f"Did you mean `{near[0]}`? Write it so, above any [section]."
+            return f"Did you mean `{near[0]}`? Write it above any [section]."
         beside = (key.split(".")[-1] for key in keys if key.split(".")[:-1] == path)
-        return f"Take it out. There may stand: {', '.join(beside)}."
+        return f"Remove the key. The valid keys here are: {', '.join(beside)}."
     if path == ["protocol"]:
         return 'Write protocol = "http" or protocol = "tcp".'
     if expected and path:
         return f"Write it like this: {word} = {VALUES.get(expected[1], '{ NAME = … }')}"
-    return 'Correct that line: each is KEY = VALUE, with text in "quotes".'
+    return 'Fix that line. The syntax is KEY = VALUE, with strings in "quotes".'
 
 
 def _keys(kind: inspect.Type) -> list[str]:

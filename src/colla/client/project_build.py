@@ -1,6 +1,7 @@
-"""What is done to a project on the deploying computer before it is stored: its own build is run, its files are gathered.
+"""Runs a project's build and collects its files on the deploying machine, before they are uploaded.
 
-A build runs as its owner would run it, in the folder and with the owner's rights: only `colla deploy` asks for one, never a node.
+A build runs in the project's directory with the user's privileges. Only `colla deploy` starts one, and a node
+never does.
 """
 
 from __future__ import annotations
@@ -22,11 +23,18 @@ from colla.model.manifest import LINKS_NAME
 
 LINES_SHOWN: Final = 15
 NOT_TAKEN: Final = frozenset({".venv", "__pycache__", ".git"})
-"""Folders that no executor needs, beside virtual environments of other names."""
+"""The directories that executors do not need. Virtual environments with other names are excluded too."""
 
 
 def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) -> Path:
-    """Run the build; the folder to deploy then. Raises `CollaError`: `tool_missing`, `build_failed`."""
+    """Run a project's build commands, and return the directory to deploy.
+
+    Args:
+        name: The service's name, for error messages.
+        report: Receives progress messages.
+    Raises:
+        CollaError: `tool_missing` or `build_failed`.
+    """
     own = [str(path.parent.resolve() / "bin") for path in sorted(folder.glob("*/pyvenv.cfg"))]
     search = os.pathsep.join([*own, os.environ.get("PATH", os.defpath)])
     lines = " && ".join(map(shlex.join, build.commands))
@@ -34,8 +42,8 @@ def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) ->
     before = _first_pages(folder)
     for command in build.commands:
         if shutil.which(command[0], path=search) is None:
-            hint = f"Install it, or run `{lines}` where it is, then: {then}"
-            raise CollaError("tool_missing", f"{name} has to be built, and {command[0]} is not here.", hint)
+            hint = f"Install it, or run `{lines}` on a machine that has it, then: {then}"
+            raise CollaError("tool_missing", f"{name} must be built, but {command[0]} is not installed.", hint)
         _run(command, folder, search, tell)
     if not build.output:
         return folder
@@ -45,14 +53,14 @@ def built(folder: Path, build: Build, name: str, tell: Callable[[str], None]) ->
         return usual
     if not written:
         hint = (
-            "Deploy the folder that it writes; or, if it makes a program, say how that starts: --command '…'"
+            "Deploy the build's output directory. If the build produces a program, pass its start command: --command '…'"
         )
-        raise CollaError("build_failed", f"`{lines}` left no index.html.", hint)
+        raise CollaError("build_failed", f"`{lines}` produced no index.html.", hint)
     return written[0]
 
 
 def _first_pages(folder: Path) -> dict[Path, int]:
-    """The folders that have an index.html, the nearest first, with when it was written."""
+    """Return the subdirectories that have an index.html, shallowest first, with that file's ctime in ns."""
     tops = [path for path in sorted(folder.iterdir()) if path.is_dir() and path.name != "node_modules"]
     pages = (page for depth in range(3) for top in tops for page in top.glob("*/" * depth + "index.html"))
     return {page.parent: page.lstat().st_ctime_ns for page in pages}
@@ -74,14 +82,17 @@ def _run(command: tuple[str, ...], folder: Path, search: str, tell: Callable[[st
         said = (text.rstrip()[:300] for text in process.stdout or ())
         last.extend(f"\n  | {text}" for text in said if text and not text.lstrip().startswith("at "))
     if process.returncode:
-        message = f"`{line}` ended with code {process.returncode}.{''.join(last)}"
+        message = f"`{line}` exited with code {process.returncode}.{''.join(last)}"
         raise CollaError(
             "build_failed", message, f"Make that command work in {folder.resolve()}, and deploy again."
         )
 
 
 def gather(folder: Path, into: Path) -> None:
-    """Put a program's files into the empty folder `into`. Links that stay inside are written down, to be made again where it runs."""
+    """Copy a program's files into the empty directory `destination`.
+
+    Symlinks that point inside the project are listed in a file instead, and are recreated on the executor.
+    """
     root, links = folder.resolve(), {}
 
     def leave_out(directory: str, names: list[str]) -> list[str]:
@@ -97,7 +108,7 @@ def gather(folder: Path, into: Path) -> None:
     def share(source: str, target: str) -> None:
         try:
             os.link(source, target, follow_symlinks=False)
-        except OSError:  # Another file system.
+        except OSError:  # Hard links do not work across file systems.
             shutil.copy2(source, target, follow_symlinks=False)
 
     shutil.copytree(root, into, symlinks=True, ignore=leave_out, copy_function=share, dirs_exist_ok=True)

@@ -1,8 +1,10 @@
-"""The shelf: catalogues of apps in Coolify's format, which a person names by address or file. None comes with colla.
+"""App catalogs: collections of Compose templates in Coolify's format, which a user adds by URL or path.
 
-A catalogue is one JSON table: for each name `compose` (in base64), and perhaps `slogan`, `documentation`, `category`, `tags`, `port`. It is
-read and judged when it is added, and kept so, for all groups of this computer: what is installed is what was shown. Invariant: a
-catalogue is a stranger's. Its apps read no file of this computer, build nothing, and cannot make themselves public.
+colla ships no catalog. A catalog is one JSON object that maps each app's name to `compose` (in base64) and
+optionally `slogan`, `documentation`, `category`, `tags` and `port`. It is validated and stored when it is
+added, for all groups on this machine, so an installed app is exactly the one that was shown.
+
+Catalogs are untrusted. Their apps cannot read local files, build images or make themselves public.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ APPS_MAX: Final = 5000
 CATALOGUES_MAX: Final = 32
 SILENCE_S: Final = 30.0
 HOW: Final = (
-    "Name the address or file of a catalogue in Coolify's format, such as its service-templates.json."
+    "Pass the URL or path of a catalog in Coolify's format, such as Coolify's service-templates.json."
 )
 
 
@@ -54,7 +56,15 @@ class _Entry(msgspec.Struct):
 
 @public_names(legacy_names.APP_FIELDS)
 class App(msgspec.Struct, frozen=True):
-    """One of the shelf, with what it will need and what it keeps; `refused` says why it cannot run in a group."""
+    """An app template from a catalog, with the resources and inputs that it needs.
+
+    Attributes:
+        compose: The text of its Compose file.
+        volumes: Descriptions of its persistent volumes.
+        generated: The names of the secrets that are generated for it.
+        variables: The variables that the user can or must set.
+        unsupported: The reasons why colla cannot run the app. Empty if it can.
+    """
 
     name: str
     slogan: str
@@ -71,21 +81,27 @@ class App(msgspec.Struct, frozen=True):
 
 
 class Catalogue(msgspec.Struct, frozen=True):
-    """As it was when it was read."""
+    """The apps of one catalog, as they were when it was fetched from `source`."""
 
     source: str
     apps: tuple[App, ...]
     left_out: int = 0
-    """How many more it has, whose names were taken."""
+    """The number of apps that were omitted because another catalog already uses their names."""
 
 
 def is_address(source: str) -> bool:
-    """Whether it is fetched, and no file."""
+    """Return whether a catalog's source is an HTTP or HTTPS URL rather than a file path."""
     return source.startswith(("https://", "http://"))
 
 
 def read_catalogue(source: str, only: str = "") -> Catalogue:
-    """Fetch it and judge its apps, or `only` that one. Blocks. Raises `CollaError("bad_catalog")`."""
+    """Load a catalog from a URL or file and validate its apps. This blocks.
+
+    Args:
+        only: If set, only the app of this name is validated.
+    Raises:
+        CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
+    """
     source = _whole(source)
     try:
         with (
@@ -101,9 +117,9 @@ def read_catalogue(source: str, only: str = "") -> Catalogue:
             msgspec.json.decode(data, type=dict[str, _Entry]) if len(data) <= CATALOGUE_BYTES_MAX else {}
         )
     except UNDECODABLE as error:
-        raise CollaError("bad_catalog", f"{source} is no catalogue: {error}.", HOW) from None
+        raise CollaError("bad_catalog", f"{source} is not a valid catalog: {error}.", HOW) from None
     if not 1 <= len(entries) <= APPS_MAX:
-        text = f"A catalogue has 1 to {APPS_MAX} apps in at most {CATALOGUE_BYTES_MAX >> 20} MiB; {source} has not."
+        text = f"{source} is not a valid catalog: it must have 1 to {APPS_MAX} apps and at most {CATALOGUE_BYTES_MAX >> 20} MiB."
         raise CollaError("bad_catalog", text, HOW)
     named = {name_like(name): entry for name, entry in entries.items() if name_like(name)}
     return Catalogue(
@@ -122,7 +138,7 @@ def _app(name: str, entry: _Entry, judged: bool) -> App:
     try:
         app = replace(app, compose=base64.b64decode(entry.compose).decode())
     except ValueError:
-        return replace(app, refused=("its Compose file is no text in base64",))
+        return replace(app, refused=("its Compose file is not base64-encoded text",))
     if not judged:
         return app
     try:
@@ -144,7 +160,10 @@ def _app(name: str, entry: _Entry, judged: bool) -> App:
 
 @contextmanager
 def unpacked(app: App, said: Said = NOTHING_SAID) -> Iterator[tuple[Path, Circumstances]]:
-    """Its Compose file, alone in a folder, and how that is to be read."""
+    """Write an app's Compose file to a temporary directory.
+
+    Yield its path and the inputs for `read_compose`.
+    """
     with tempfile.TemporaryDirectory(prefix="colla-app-") as folder:
         path = Path(folder) / f"{app.name}.yaml"
         path.write_text(app.compose, "utf-8")
@@ -157,7 +176,11 @@ def unpacked(app: App, said: Said = NOTHING_SAID) -> Iterator[tuple[Path, Circum
 
 
 def find_app(apps: Sequence[App], name: str) -> App:
-    """Raises `CollaError("not_found")` with the names that are like it."""
+    """Return the app called `name`.
+
+    Raises:
+        CollaError: `not_found`, with suggestions of similar names.
+    """
     name, names = name_like(name), [one.name for one in apps]
     if name in names:
         return apps[names.index(name)]
@@ -165,19 +188,22 @@ def find_app(apps: Sequence[App], name: str) -> App:
     hint = (
         f"Did you mean {' or '.join(alike)}?"
         if alike
-        else "`colla app ls` lists what is there; `colla app catalog add` adds a catalogue."
+        else "Run `colla app ls` to list the apps, or `colla app catalog add` to add a catalog."
     )
-    raise CollaError("not_found", f"There is no app {name} on the shelf.", hint)
+    raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
 
 class Shelf:
-    """The catalogues of one computer. All of it blocks."""
+    """The app catalogs that are stored in this machine's data directory. All methods block."""
 
     def __init__(self, home: Path) -> None:
         self._folder = home / FOLDER
 
     def catalogues(self) -> list[Catalogue]:
-        """In the order of their sources. Raises `CollaError("bad_catalog")`."""
+        """Return the stored catalogs, sorted by source.
+
+        Raises `CollaError` (`bad_catalog`) if one is corrupt.
+        """
         found = []
         for path in self._folder.glob("*.json"):
             try:
@@ -187,22 +213,27 @@ class Shelf:
                 found.append(msgspec.json.decode(content, type=Catalogue))
             except UNDECODABLE:
                 raise CollaError(
-                    "bad_catalog", f"{path} is damaged.", "Delete it, and add its catalogue again."
+                    "bad_catalog", f"{path} is corrupt.", "Delete the file, and add its catalog again."
                 ) from None
         return sorted(found, key=lambda one: one.source)
 
     def apps(self) -> list[App]:
-        """Of all catalogues, by name."""
+        """Return the apps of all catalogs, sorted by name."""
         return sorted((app for one in self.catalogues() for app in one.apps), key=lambda app: app.name)
 
     def add(self, source: str) -> Catalogue:
-        """Read a catalogue, or read it anew. A name that another one has stays that one's: an app that is installed again gets
-        the secrets and data of its predecessor. Raises `CollaError("bad_catalog")`.
+        """Fetch the catalog at `source` (a URL or path) and store it, replacing any earlier copy.
+
+        An app is omitted if another catalog already uses its name. Otherwise, reinstalling the app could hand
+        its secrets and data to a different template.
+
+        Raises:
+            CollaError: `bad_catalog` if the catalog is invalid or too many are stored.
         """
         others = [one for one in self.catalogues() if one.source != _whole(source)]
         if len(others) >= CATALOGUES_MAX:
             raise CollaError(
-                "bad_catalog", "The shelf is full.", "Take a catalogue off: `colla app catalog rm`."
+                "bad_catalog", f"The limit of {CATALOGUES_MAX} app catalogs has been reached.", "Remove one with `colla app catalog rm`."
             )
         catalogue, taken = read_catalogue(source), {app.name for one in others for app in one.apps}
         own = tuple(app for app in catalogue.apps if app.name not in taken)
@@ -213,10 +244,10 @@ class Shelf:
         return catalogue
 
     def remove(self, source: str) -> None:
-        """Raises `CollaError("not_found")`."""
+        """Delete the stored catalog of `source`. Raises `CollaError` (`not_found`) if there is none."""
         if not self._path(source).exists():
             there = ", ".join(one.source for one in self.catalogues()) or "nothing"
-            raise CollaError("not_found", f"{source} is not on the shelf.", f"On it: {there}.")
+            raise CollaError("not_found", f"{source} is not one of the added catalogs.", f"The added catalogs are: {there}.")
         self._path(source).unlink()
 
     def _path(self, source: str) -> Path:

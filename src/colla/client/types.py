@@ -1,7 +1,8 @@
-"""The types of the local HTTP API: what the node serves and what CLI and programs read.
+"""Request and response types of the node's local HTTP API, shared by the node, the CLI and `colla.Client`.
 
-JSON; identifiers are hexadecimal text; times are Unix seconds; every name has its unit. Frozen structs, so that
-an answer can be kept and compared. Fields with defaults may be added by later versions.
+Bodies are JSON. IDs are hexadecimal strings, timestamps are Unix time in seconds, and a field's name ends in
+its unit. All types are frozen structs, so responses can be cached and compared. Later versions may add fields
+that have defaults.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from colla.model.service import SECRETS_MAX
 from colla.model.service import Specification as Specification
 
 BIN_DAYS = 30
-"""So long a removed service keeps its data."""
+"""The number of days for which a removed service's volume stays in the trash."""
 API_VERSION = "v1"
 SOCKET_NAME = "api.sock"
 TOKEN_NAME = "api.token"
@@ -26,7 +27,13 @@ TOKEN_HEADER = "X-Colla-Token"
 
 
 class ApiError(msgspec.Struct, frozen=True):
-    """Why a request failed: `code` is stable, `message` is for people, `hint` says what to do."""
+    """The body of an error response.
+
+    Attributes:
+        code: A stable identifier for programs, such as `not_found`.
+        message: What failed, for people to read.
+        hint: What to do about it. May be empty.
+    """
 
     code: str
     message: str
@@ -34,14 +41,14 @@ class ApiError(msgspec.Struct, frozen=True):
 
 
 class Done(msgspec.Struct, frozen=True):
-    """It was done; there is nothing more to say."""
+    """The response to a successful request that returns no data."""
 
 
-# -- this computer
+# -- the local node
 
 
 class ComputerHas(msgspec.Struct, frozen=True):
-    """What this computer has, of which its owner may give a part."""
+    """The total hardware resources of the local machine. Its owner may contribute a part of them."""
 
     cpus: int = 0
     memory_bytes: int = 0
@@ -49,15 +56,29 @@ class ComputerHas(msgspec.Struct, frozen=True):
 
 
 class NoWay(msgspec.Struct, frozen=True):
-    """Nobody of the group has answered this joiner: why, and the line to send back to who invited."""
+    """Instructions for a joining node that could not reach any node of the group.
+
+    Attributes:
+        reason: Why no connection was made.
+        code: The connect-back code. The inviter enters it, so that the inviter's node dials the joining node.
+    """
 
     why: str = msgspec.field(name="reason")
     line: str = msgspec.field(name="code")
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """This computer's node. `joined` is false while the group has not admitted it: `join_problem` says why, and
-    `join_again` whether it goes on trying.
+    """The identity, configuration and current load of the local node.
+
+    Attributes:
+        joined: Whether the group has admitted this node.
+        join_error: Why the node has not been admitted yet, if `joined` is false.
+        join_retrying: Whether the node is still trying to join.
+        contribution: The resources that the owner offers to the group.
+        replicas: The number of replicas on this node.
+        objects: The number of objects stored on this node.
+        resident_bytes: The resident memory of the node's process.
+        connect_back: Set while a joining node cannot reach the group.
     """
 
     node: str
@@ -87,39 +108,44 @@ class NodeReport(msgspec.Struct, frozen=True):
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
-    """The whole contribution as it shall be from now on."""
+    """A request to replace this node's whole contribution (the resources that it offers to the group)."""
 
     contribution: Contribution
 
 
 class ContributeAnswer(msgspec.Struct, frozen=True):
-    """What holds now, and how many replicas still have to move or stop."""
+    """The contribution now in effect. `replicas_left` counts the replicas that must still move or stop."""
 
     contribution: Contribution
     replicas_left: int
 
 
 class ConnectRequest(msgspec.Struct, frozen=True):
-    """An address (`host:port`) where a node of the group may be reached."""
+    """A request to dial `address` (`host:port`), where a node of the group may be listening."""
 
     address: str
 
 
 class AnswerLineRequest(msgspec.Struct, frozen=True):
-    """The line that `colla join` showed to who was invited."""
+    """A request to dial a joining node, using the connect-back code that its `colla join` printed."""
 
     line: str = msgspec.field(name="code")
 
 
 class AnswerLineAnswer(msgspec.Struct, frozen=True):
-    """The name of the computer that has joined."""
+    """The name of the node that joined the group after it was dialed back."""
 
     computer: str = msgspec.field(name="node")
 
 
 class LeaveRequest(msgspec.Struct, frozen=True):
-    """Leave for good. `now`: do not wait until the replicas have moved; `anyway`: also as the only administrator; `put_aside`:
-    take the folder out of the groups of this computer, too, once the node has ended.
+    """A request for this node to leave the group permanently.
+
+    Attributes:
+        skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
+        force: Leave even if this node's member is the only administrator.
+        archive_directory: After the node stops, move its group directory out of this machine's list of
+            groups.
     """
 
     now: bool = msgspec.field(default=False, name="skip_drain")
@@ -128,20 +154,23 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
 
 class ShutDownRequest(msgspec.Struct, frozen=True):
-    """Stop the node; its replicas stop too unless they are to be kept."""
+    """A request to stop the node. Its replicas stop too, unless `keep_replicas` is true."""
 
     keep_replicas: bool = False
 
 
 class NoticesQuery(msgspec.Struct, frozen=True):
-    """Notices later than `after_s` (Unix time); with `follow` those to come as well."""
+    """A query for this node's events after `after_s` (Unix time).
+
+    With `follow`, new events are streamed too.
+    """
 
     follow: bool = True
     after_s: float = 0.0
 
 
 class NoticeReport(msgspec.Struct, frozen=True):
-    """Something that happened, as told on this node."""
+    """An entry in the local node's event log. `kind` is a stable identifier, and `text` is for people."""
 
     at_s: float
     kind: str
@@ -151,7 +180,14 @@ class NoticeReport(msgspec.Struct, frozen=True):
 
 
 class DoctorLine(msgspec.Struct, frozen=True):
-    """One check: `ok`, `warning` or `problem`, what was seen, what to do."""
+    """The result of one diagnostic check of `colla doctor`.
+
+    Attributes:
+        status: `ok`, `warning` or `problem`.
+        subject: What was checked.
+        text: What the check found.
+        hint: How to fix it. May be empty.
+    """
 
     verdict: str = msgspec.field(name="status")
     subject: str
@@ -163,7 +199,7 @@ class DoctorLine(msgspec.Struct, frozen=True):
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
-    """One live replica and where it is."""
+    """The ID of a running replica, and the ID and name of the node that runs it."""
 
     replica: str
     node: str
@@ -171,7 +207,15 @@ class ReplicaReport(msgspec.Struct, frozen=True):
 
 
 class ServiceReport(msgspec.Struct, frozen=True):
-    """One existing service. `name` is what it resolves as (`name--member` when another holds the short name)."""
+    """A service's specification, desired state and running replicas.
+
+    Attributes:
+        name: The name that resolves to this service. It is `name--member` if another service holds the short
+            name.
+        object: The ID of the object that holds the service's files.
+        master: The node whose dispatcher places the service's replicas.
+        locations: The running replicas.
+    """
 
     id: str
     name: str
@@ -187,21 +231,30 @@ class ServiceReport(msgspec.Struct, frozen=True):
     locations: tuple[ReplicaReport, ...] = ()
     conflicts: tuple[str, ...] = ()
     secrets_missing: tuple[str, ...] = ()
-    """Secrets that it needs and that nobody has set: no replica starts without them."""
+    """The names of required secrets that are not set. No replica starts until they are."""
     changeable: bool = msgspec.field(default=True, name="can_modify")
-    """Whether this computer's member may change it."""
+    """Whether this node's member is allowed to modify the service."""
     forsaken: bool = msgspec.field(default=False, name="orphaned")
-    """Its owner does not belong to the group any more: it runs on when somebody adopts it."""
+    """Whether the owner is no longer a member. The service keeps running if it is transferred to a member."""
     runs_on: tuple[str, ...] = ("any",)
-    """Who may run it, as in `RunsOnRequest`; the owner stands by name."""
+    """The members and nodes allowed to run the service, as in `RunsOnRequest`.
+
+    The owner is listed by name.
+    """
     dispatcher_missing: bool = False
-    """No computer is here that may master it: nothing is started or repaired."""
+    """Whether no node that may be the service's master is online. No replica is started or replaced then."""
     erased_at_s: float = msgspec.field(default=0.0, name="purge_at_s")
-    """Until when it lies in the bin (Unix time); 0 if it does not."""
+    """When the service will be purged from the trash (Unix time), or 0 if it is not in the trash."""
 
 
 class WhyLineReport(msgspec.Struct, frozen=True):
-    """One computer's part in a service: a stable verdict and a sentence."""
+    """Why one node does or does not run a replica of a service.
+
+    Attributes:
+        status: A stable identifier, such as `running`, `unresponsive` or `ineligible`.
+        reason: The explanation, as a sentence.
+        score: The node's placement score.
+    """
 
     node: str
     verdict: str = msgspec.field(name="status")
@@ -210,9 +263,16 @@ class WhyLineReport(msgspec.Struct, frozen=True):
 
 
 class FailureReport(msgspec.Struct, frozen=True):
-    """A replica that failed `age_s` ago: its `ending` as its computer saw it, the `cause`, and what to do.
+    """The diagnosis of a replica that failed.
 
-    `lines` are the last that it wrote, for who may read its logs. `local`: another computer may do better.
+    Attributes:
+        version: The version of the service that the replica ran.
+        age_s: The seconds since the failure.
+        exit_summary: How the replica ended, as its node observed it.
+        cause: The likely cause.
+        hint: How to fix it.
+        log_lines: The replica's last log lines. Empty unless the caller may read the service's logs.
+        node_specific: Whether the cause lies with this node, so that the service may run on another one.
     """
 
     node: str
@@ -226,20 +286,31 @@ class FailureReport(msgspec.Struct, frozen=True):
 
 
 class RoomRequest(msgspec.Struct, frozen=True):
-    """Would a computer take this service, with so many bytes of files?"""
+    """A dry run that checks whether any node would accept a service whose files take `object_bytes`."""
 
     specification: Specification
     object_bytes: int = 0
 
 
 class WhyRequest(msgspec.Struct, frozen=True):
-    """With `advice` the service's front page is asked for, to see whether a domain would help."""
+    """Options for explaining a service's placement.
+
+    Attributes:
+        advice: Also fetch the service's front page, to check whether the service needs a domain of its own.
+    """
 
     advice: bool = False
 
 
 class WhyReport(msgspec.Struct, frozen=True):
-    """Why replicas run where they run, and what is missing."""
+    """An explanation of why a service's replicas run where they do, and of why any are missing.
+
+    Attributes:
+        master: The node whose dispatcher places the service's replicas.
+        term: The master's election term.
+        nodes: The placement result for each node.
+        history: Recent events of the service, as sentences.
+    """
 
     service: str
     master: str
@@ -249,20 +320,25 @@ class WhyReport(msgspec.Struct, frozen=True):
     lines: tuple[WhyLineReport, ...] = msgspec.field(name="nodes")
     history: tuple[str, ...]
     data: tuple[str, ...] = msgspec.field(default=(), name="volume_warnings")
-    """Of a service that keeps data: why nobody can write, and what its owner should know."""
+    """For a stateful service: why its volume is not writable, and other warnings for its owner."""
     failures: tuple[FailureReport, ...] = ()
-    """On each computer the first and the last of the version that failed there last; the oldest first."""
+    """For each node, the first and the last failure of the version that last failed there. Oldest first."""
     serving: tuple[int, ...] = msgspec.field(default=(), name="serving_versions")
-    """The version of each replica that answers."""
+    """The service version of each replica that is serving requests."""
     advice: tuple[str, ...] = ()
-    """What would make it work better."""
+    """Suggestions for improving the service's configuration."""
 
 
 class ForecastReport(msgspec.Struct, frozen=True):
-    """What would become of one service if a computer died now. `staying` go on answering; a new replica starts on one of `takers`.
+    """A forecast of what would happen to one service if a given node failed now.
 
-    `lacks` says why none would: `capacity`, `files`, `secrets`, `master`; or `no_response`, when its master does not say. `crowded`: the
-    takers have room for this one, but perhaps not for all that would come.
+    Attributes:
+        remaining_nodes: The other nodes whose replicas would keep serving.
+        candidate_nodes: The nodes on which a replacement replica could start.
+        blocked_by: What would prevent a replacement: missing `capacity`, `files`, `secrets`, `master`, `data`
+            or `quorum`. It is `no_response` if the service's master did not respond.
+        capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
+            services that would move.
     """
 
     service: str
@@ -271,30 +347,39 @@ class ForecastReport(msgspec.Struct, frozen=True):
     lacks: str = msgspec.field(default="", name="blocked_by")
     crowded: bool = msgspec.field(default=False, name="capacity_contended")
     data: str = msgspec.field(default="", name="data_loss")
-    """What its volume would lose: `none`, `last_writes` or `replication_lag`. It may also lack `data` or `quorum`."""
+    """What the service's volume would lose: `none`, `last_writes` or `replication_lag`."""
 
 
 class LogsRequest(msgspec.Struct, frozen=True):
-    """The newest `lines` of all replicas, then, with `follow`, those to come."""
+    """A query for the last `tail` log lines of all replicas. With `follow`, new lines are streamed too."""
 
     lines: Annotated[int, Meta(ge=0, le=1000)] = msgspec.field(default=200, name="tail")
     follow: bool = False
 
 
 class ExecCommand(msgspec.Struct, frozen=True):
-    """Run a command beside a replica of the service, on the computer called `node` or on any that has one."""
+    """A request to run a command in the environment of a running replica, like `docker exec`.
+
+    Attributes:
+        node: The name of the node whose replica to use. If empty, any replica is used.
+    """
 
     command: tuple[str, ...]
     node: str = ""
     timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 60.0
     container: str = ""
-    """In which of several; else in the one to which its name leads."""
+    """The container to run in, if the service has several. Defaults to the one that serves its main port."""
 
 
 @public_names(legacy_names.EXEC_OUTPUT_FIELDS)
 class ExecOutputReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A piece of what the command wrote. The last one has its `code` (below 0: minus the signal that ended it), or says in
-    `problem` why there is none.
+    """One chunk of the output of a command that runs in a replica's environment.
+
+    The last chunk sets either `exit_code` or `error`.
+
+    Attributes:
+        exit_code: The command's exit code. A value of -N means that signal N ended the command.
+        error: Why there is no exit code.
     """
 
     node: str
@@ -304,8 +389,12 @@ class ExecOutputReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LogLineReport(msgspec.Struct, frozen=True):
-    """A line that a replica wrote. `number` counts up per replica: a gap means that lines were dropped to stay within
-    the bound. With the stream `note` it is not the replica's but tells why a computer's lines are missing.
+    """One log line of a replica.
+
+    Attributes:
+        number: A sequence number per replica. A gap means that lines were dropped to limit the log's size.
+        stream: The output stream. A line of the stream `note` comes from colla, and explains why a node's
+            lines are missing.
     """
 
     node: str
@@ -318,7 +407,7 @@ class LogLineReport(msgspec.Struct, frozen=True):
 
 @public_names(legacy_names.REPLICA_STATS_FIELDS)
 class ReplicaStatsReport(msgspec.Struct, frozen=True):
-    """What a replica uses now; None where its computer cannot tell."""
+    """A replica's current resource usage. A value is None if the replica's node cannot measure it."""
 
     node: str
     replica: str
@@ -326,36 +415,59 @@ class ReplicaStatsReport(msgspec.Struct, frozen=True):
     memory_bytes: int | None
     processes: int | None
     unkept: tuple[str, ...] = ()
-    """Some of the files that it has written and that are lost with it."""
+    """A sample of the files that the replica wrote outside a volume. They are lost when the replica stops."""
 
 
 class DeployRequest(msgspec.Struct, frozen=True):
-    """Create a service, or modify the one of this name that the member owns, then activate it (unless told)."""
+    """A request to create a service, or to update the member's service of the same name.
+
+    The service is also activated, unless `activate` is false.
+    """
 
     specification: Specification
     object: str
-    """The folder with its files, as `PutAnswer` names it."""
+    """The ID of the object that holds the service's files, from `ObjectPutResponse.object`."""
     object_bytes: int
     replicas: int | None = None
-    """Left out: three of a web site, one of anything else."""
+    """The desired number of replicas. Defaults to 3 for a static site and to 1 for any other service."""
     activate: bool = True
     runs_on: tuple[str, ...] = ()
-    """As in `RunsOnRequest`. Left out: as the specification names them, or as it is; a new service is any member's to run."""
+    """The members and nodes allowed to run the service, as in `RunsOnRequest`.
+
+    If empty, the specification's list or else the current setting applies. By default, any member may run a
+    new service.
+    """
     keeps_unsaid: tuple[str, ...] = msgspec.field(default=(), name="volume_unspecified")
-    """Which of `consistency`, `replicas` and `max_size_bytes` of the volume stay as they are; of a new service, `consistency` is then
-    chosen by how many computers can vote. A service that keeps folders goes on keeping them, named again or not."""
+    """The volume settings that keep their current values: any of `consistency`, `replicas` and
+    `max_size_bytes`. For a new service, an unspecified `consistency` is chosen from the number of nodes that
+    can vote. Existing volume paths stay persistent even if the request omits them.
+    """
     after_failure: bool = False
-    """The version that it replaces did not start: a rollback goes on leading to the one before that, and to its data."""
+    """Whether the version being replaced failed to start.
+
+    If so, the rollback target stays the version before that one, with its snapshot.
+    """
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):
-    """Who may run a service beside its owner: `MEMBER` (or `member:MEMBER`) and `node:COMPUTER`, by names or ids; or `mine`; or `any`."""
+    """A request to restrict which nodes may run a service, in addition to its owner's nodes.
+
+    Attributes:
+        runs_on: Entries of the form `MEMBER`, `member:MEMBER` or `node:NODE`, by name or ID. Alternatively
+            `mine` (only the owner's nodes) or `any` (no restriction).
+    """
 
     runs_on: tuple[str, ...]
 
 
 class WrittenAnswer(msgspec.Struct, frozen=True):
-    """The change is durable on `copies` nodes."""
+    """The result of a change to a service.
+
+    Attributes:
+        service: The service's ID.
+        durable_nodes: The number of nodes that have stored the change durably.
+        created: Whether the change created the service.
+    """
 
     service: str
     name: str
@@ -366,7 +478,13 @@ class WrittenAnswer(msgspec.Struct, frozen=True):
 
 @public_names(legacy_names.APP_VARIABLE_FIELDS)
 class Question(msgspec.Struct, frozen=True):
-    """A variable of a Compose file that a person may choose, or must (`required`); unless `lacking` the file has a `default` for it."""
+    """A variable of a Compose file that the user can set when deploying.
+
+    Attributes:
+        required: Whether the deployment fails without a value.
+        no_default: Whether the file gives no default value. If false, `default` holds it.
+        secret: Whether the value looks like a password or a key.
+    """
 
     name: str
     required: bool
@@ -377,30 +495,40 @@ class Question(msgspec.Struct, frozen=True):
 
 
 class DroppedRequest(msgspec.Struct, frozen=True):
-    """Deploy what was dropped on the page under this name, or the folder's; `replace` what has it already."""
+    """A request to deploy files that were uploaded through the dashboard.
+
+    Attributes:
+        name: The service's name. Defaults to the name of the uploaded directory.
+        replace: Whether to update an existing service of that name.
+        values: For a Compose file, the values of its variables.
+        internet: For a Compose file, whether the service may connect to the Internet.
+    """
 
     name: str = ""
     replace: bool = False
     values: dict[str, str] = {}
     internet: bool = False
     memory_bytes: int = 0
-    """These three for a Compose file: its variables, whether it may reach out, and what it may use."""
+    """For a Compose file, the service's memory limit."""
 
 
 class ScaleRequest(msgspec.Struct, frozen=True):
-    """Ask for another number of replicas."""
+    """A request to change a service's desired number of replicas."""
 
     replicas: int
 
 
 class EliminateRequest(msgspec.Struct, frozen=True):
-    """`erase`: with its data and their history, at once."""
+    """Options for removing a service.
+
+    `purge` deletes its volume and snapshots at once, skipping the trash.
+    """
 
     erase: bool = msgspec.field(default=False, name="purge")
 
 
 class BinnedReport(msgspec.Struct, frozen=True):
-    """A removed service whose data are kept until `erased_at_s`."""
+    """A removed service whose volume stays in the trash until `purge_at_s` (Unix time)."""
 
     name: str
     owner: str
@@ -408,9 +536,15 @@ class BinnedReport(msgspec.Struct, frozen=True):
 
 
 class SeatReport(msgspec.Struct, frozen=True):
-    """One computer's part in a service's data: as `voter`, `non_voter`, `witness` (no data) or `former` (fed no more).
+    """The state of one node's stored copy of a service's volume.
 
-    Of one that is not `here` nothing more is known. `newest`: of those that are.
+    Attributes:
+        role: `voter`, `non_voter`, `witness` (votes, but stores no data) or `former` (no longer receives
+            writes).
+        online: Whether the node is online. If not, the remaining fields are unknown.
+        newest: Whether no other online volume replica has more recent data.
+        lag_writes: The number of writes by which this volume replica is behind.
+        lag_s: The same lag in seconds.
     """
 
     computer: str = msgspec.field(name="node")
@@ -419,7 +553,7 @@ class SeatReport(msgspec.Struct, frozen=True):
     has_data: bool = False
     newest: bool = False
     needed: bool = msgspec.field(default=False, name="critical")
-    """Without it the service would stand still."""
+    """Whether the service would become unavailable without this volume replica."""
     behind_writes: int = msgspec.field(default=0, name="lag_writes")
     behind_s: float = msgspec.field(default=0.0, name="lag_s")
     written_at_s: float = 0.0
@@ -428,9 +562,14 @@ class SeatReport(msgspec.Struct, frozen=True):
 
 
 class CutReport(msgspec.Struct, frozen=True):
-    """A state in the history: made `hourly`, on request (`manual`), or before an `update`, a `restore` or an `import` (a restore that changed secrets).
+    """A point-in-time snapshot of a service's volume.
 
-    In `writes_since`, writes that were copied together count as one.
+    Attributes:
+        trigger: Why it was taken: `hourly`, `manual`, or before an `update`, a `restore` or an `import` (a
+            restore that changed secrets).
+        version: The version of the service at that time.
+        writes_since: The number of writes since the snapshot. Writes that were replicated together count as
+            one.
     """
 
     name: str
@@ -449,7 +588,13 @@ class SnapshotCreatedResponse(msgspec.Struct, frozen=True):
 
 
 class BranchReport(msgspec.Struct, frozen=True):
-    """A state that was put aside. `answers` confirmed writes that only it has; `until_s` 0: until it is dropped."""
+    """A state of a volume that diverged from the current one and was saved instead of being discarded.
+
+    Attributes:
+        nodes: The nodes that store the branch.
+        acknowledged_writes: The number of acknowledged writes that exist only in this branch.
+        expires_at_s: When the branch is deleted (Unix time), or 0 if it is kept until it is removed by hand.
+    """
 
     name: str
     computers: tuple[str, ...] = msgspec.field(name="nodes")
@@ -461,7 +606,17 @@ class BranchReport(msgspec.Struct, frozen=True):
 
 
 class DataReport(msgspec.Struct, frozen=True):
-    """How the data of a service stand. `holder` has the pen; `trouble` says why nobody can write. History and branches: newest first."""
+    """The status of a service's volume: its primary, volume replicas, snapshots and branches.
+
+    Attributes:
+        consistency: `consistent` or `available`.
+        paths: The persistent directories, as the service sees them.
+        primary: The node that holds the primary lease, and so may write.
+        snapshots: The snapshots, newest first.
+        branches: The branches, newest first.
+        error: Why the volume is not writable. Empty if it is.
+        purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
+    """
 
     service: str
     writes: str = msgspec.field(name="consistency")
@@ -474,30 +629,35 @@ class DataReport(msgspec.Struct, frozen=True):
     history_bytes: int = msgspec.field(default=0, name="snapshots_bytes")
     branches: tuple[BranchReport, ...] = ()
     capture: str = msgspec.field(default="", name="capture_mode")
-    """`sqlite` or `freeze`; told to who may change the service."""
+    """How changes are captured: `sqlite` or `freeze`. Reported only to members who may modify the service."""
     capture_why: str = msgspec.field(default="", name="capture_reason")
     trouble: str = msgspec.field(default="", name="error")
     advice: tuple[str, ...] = ()
     version_before: int = msgspec.field(default=0, name="rollback_version")
-    """What a rollback would bring back, with the data of `cut_before`."""
+    """The service version that a rollback would restore. `rollback_snapshot` holds that version's data."""
     cut_before: str = msgspec.field(default="", name="rollback_snapshot")
     erased_at_s: float = msgspec.field(default=0.0, name="purge_at_s")
 
 
 class RestoreRequest(msgspec.Struct, frozen=True):
-    """The name of a cut or a branch."""
+    """A request to restore a volume from the snapshot or branch with the given name."""
 
     state: Annotated[str, Meta(min_length=1)] = msgspec.field(name="snapshot")
 
 
 class ImportRequest(msgspec.Struct, frozen=True):
-    """The absolute path of a tar."""
+    """A request to replace a volume's content with the tar archive at `path` (absolute, on this machine)."""
 
     path: str
 
 
 class RestoredAnswer(msgspec.Struct, frozen=True):
-    """Restoring the state `undo` brings back what was there; `secrets` have other values now."""
+    """The result of restoring or importing a volume.
+
+    Attributes:
+        undo_snapshot: The snapshot or branch that holds the previous content. Restore it to undo the change.
+        secrets: The names of the secrets whose values changed.
+    """
 
     service: str
     undo: str = msgspec.field(name="undo_snapshot")
@@ -506,14 +666,24 @@ class RestoredAnswer(msgspec.Struct, frozen=True):
 
 
 class ExportRequest(msgspec.Struct, frozen=True):
-    """Write a cut or a branch, or else the data as they are, to a new file at this absolute path."""
+    """A request to export a volume as a tar archive.
+
+    Attributes:
+        path: The absolute path of the new file on this machine.
+        snapshot: The snapshot or branch to export. If empty, the current content is exported.
+    """
 
     path: str
     state: str = msgspec.field(default="", name="snapshot")
 
 
 class ExportedAnswer(msgspec.Struct, frozen=True):
-    """The tar; the names of the secrets in it, and of those that cannot be read on this computer."""
+    """The tar archive that a volume export wrote.
+
+    Attributes:
+        secrets: The names of the secrets included in the archive.
+        secrets_missing: The names of the secrets that were omitted because this node cannot decrypt them.
+    """
 
     path: str
     files: int
@@ -523,26 +693,40 @@ class ExportedAnswer(msgspec.Struct, frozen=True):
 
 
 class OpenRequest(msgspec.Struct, frozen=True):
-    """Run a cut or a branch, or else a copy of the data as they are, under this name, or else `SERVICE-old`."""
+    """A request to run a copy of a stateful service as a new service.
+
+    Attributes:
+        snapshot: The snapshot or branch to start from. If empty, the volume's current content is copied.
+        name: The new service's name. Defaults to `SERVICE-old`.
+    """
 
     state: str = msgspec.field(default="", name="snapshot")
     name: str = ""
 
 
 class TakeOverRequest(msgspec.Struct, frozen=True):
-    """Go on from what this computer has."""
+    """A request for a forced failover: the volume continues from the data that `node` has."""
 
     computer: str = msgspec.field(name="node")
 
 
 class RollbackRequest(msgspec.Struct, frozen=True):
-    """`data`: those of before the update come back too."""
+    """A request to roll a service back to its previous version.
+
+    Attributes:
+        restore_volume: Also restore the volume to its state before the update.
+    """
 
     data: bool = msgspec.field(default=False, name="restore_volume")
 
 
 class RolledBackAnswer(msgspec.Struct, frozen=True):
-    """The service is as `version` was, under a new number; `branch` has the data that were put aside."""
+    """The result of a rollback.
+
+    Attributes:
+        version: The earlier version that was restored. It is published under a new version number.
+        branch: The branch that holds the replaced content, if the volume was restored too.
+    """
 
     service: str
     version: int
@@ -551,16 +735,16 @@ class RolledBackAnswer(msgspec.Struct, frozen=True):
 
 
 class ForwardRequest(msgspec.Struct, frozen=True):
-    """Open a local TCP port that leads to live replicas of the service. Port 0 lets the system choose."""
+    """A request to forward a local port to a service's running replicas. Port 0 selects a free port."""
 
     service: str
     port: int = 0
     to: str = ""
-    """One of the ports of its containers, as `[CONTAINER:]PORT[/udp]`; else where its name leads."""
+    """The container port to forward to, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port."""
 
 
 class ForwardAnswer(msgspec.Struct, frozen=True):
-    """The local port; it stays open until it is closed or the node stops."""
+    """An open port forward. The local `port` stays open until it is closed or the node stops."""
 
     service: str
     port: int
@@ -568,22 +752,29 @@ class ForwardAnswer(msgspec.Struct, frozen=True):
 
 
 class EntranceReport(msgspec.Struct, frozen=True):
-    """An address that lets one browser in, once and within five minutes, and leads it to the service, or to the group's page."""
+    """A one-time URL that logs a browser in and opens a service or the dashboard. It expires in 5 minutes."""
 
     service: str
     url: str
     needed: bool = msgspec.field(name="required")
-    """Whether the member's own browser needs it, too: this system does not tell whose process a connection comes from."""
+    """Whether even the member's own browser needs the link, because this operating system does not report
+    which user opened a connection.
+    """
 
 
 class CodeRequest(msgspec.Struct, frozen=True):
-    """A text that a telephone shall read from the screen."""
+    """A request to encode `text` as a QR code."""
 
     text: str
 
 
 class CodeReport(msgspec.Struct, frozen=True):
-    """A QR code of `size` by `size` squares with its margin; `path` draws the dark ones, as the path of an SVG."""
+    """A QR code as vector graphics.
+
+    Attributes:
+        size: The width and height in modules (squares), including the margin.
+        path: SVG path data that draws the dark modules.
+    """
 
     size: int
     path: str
@@ -593,7 +784,7 @@ class CodeReport(msgspec.Struct, frozen=True):
 
 
 class MemberReport(msgspec.Struct, frozen=True):
-    """One member."""
+    """A member of the group, with their role and nodes. `me` is true for the local node's member."""
 
     id: str
     name: str
@@ -604,7 +795,15 @@ class MemberReport(msgspec.Struct, frozen=True):
 
 
 class ComputerReport(msgspec.Struct, frozen=True):
-    """One node of the group as this one sees it. `phase`: online, suspected, offline or left."""
+    """A node of the group, as the local node sees it.
+
+    Attributes:
+        status: `online`, `suspected`, `offline` or `left`.
+        me: Whether this is the local node.
+        cpus: The CPUs that the node contributes. `memory_bytes` and `disk_bytes` are contributed amounts too.
+        path: How the local node is connected to it.
+        rtt_ms: The round-trip time from the local node.
+    """
 
     node: str
     name: str
@@ -626,7 +825,7 @@ class ComputerReport(msgspec.Struct, frozen=True):
 
 
 class StatusReport(msgspec.Struct, frozen=True):
-    """The group at a glance."""
+    """An overview of the group: the local node, all nodes, all services, and current warnings."""
 
     node: NodeReport
     computers: tuple[ComputerReport, ...] = msgspec.field(name="nodes")
@@ -635,9 +834,16 @@ class StatusReport(msgspec.Struct, frozen=True):
 
 
 class InviteRequest(msgspec.Struct, frozen=True):
-    """Issue a ticket for `uses` persons, who come with `role`; or for further computers, one's own (`my_computer`) or
-    those of `member` (a name), who lost theirs. `introducer` is the URL of a relay outside the group at which this computer waits
-    from now on, and which its tickets name; `none` ends that.
+    """A request to create an invite, either for new members or for more nodes of an existing member.
+
+    Attributes:
+        own_node: Invite another node of the calling member, instead of a new member.
+        expiry_s: The invite's lifetime in seconds.
+        role: The role that new members get.
+        uses: How many times the invite can be used.
+        member: Invite a node for the member of this name, for example one who lost their only node.
+        external_relay: The URL of a relay outside the group. From now on this node listens there and names it
+            in its invites. The value `none` turns that off.
     """
 
     my_computer: bool = msgspec.field(default=False, name="own_node")
@@ -649,8 +855,14 @@ class InviteRequest(msgspec.Struct, frozen=True):
 
 
 class InstallReport(msgspec.Struct, frozen=True):
-    """The `line` that installs colla and joins, on such computers as `needs` says. It works `anywhere`, or for sure only in this
-    computer's network; it is empty where nobody can hand the bundle out, and `problem` says why this computer cannot.
+    """A shell command that installs colla and joins the group in one step.
+
+    Attributes:
+        command: The command. Empty if no node can serve the installer.
+        works_outside_lan: Whether it works from anywhere. If false, it is only certain to work in this node's
+            LAN.
+        requirements: The systems on which the installer runs, in words.
+        error: Why this node cannot serve the installer.
     """
 
     line: str = msgspec.field(name="command")
@@ -660,7 +872,13 @@ class InstallReport(msgspec.Struct, frozen=True):
 
 
 class InviteAnswer(msgspec.Struct, frozen=True):
-    """The ticket as text; `install` where this computer has a bundle."""
+    """A new invite.
+
+    Attributes:
+        join_token: The text to pass to `colla join`.
+        durable_nodes: The number of nodes that have stored the invite durably.
+        install: A command that also installs colla. None if this node has no installer bundle.
+    """
 
     ticket: str = msgspec.field(name="join_token")
     group_name: str
@@ -668,60 +886,68 @@ class InviteAnswer(msgspec.Struct, frozen=True):
     copies: int = msgspec.field(name="durable_nodes")
     install: InstallReport | None = None
     outlook: str = msgspec.field(default="", name="connectivity_warning")
-    """What stands in the way of newcomers from other homes, if anything."""
+    """What may prevent nodes outside this LAN from connecting. Empty if no obstacle is known."""
 
 
-# -- who belongs: roles, removals, names, tickets, and whose a service is
+# -- membership: roles, removals, names, invites and service ownership
 
 
 class RoleRequest(msgspec.Struct, frozen=True):
-    """Give a member a role: administrator, member or guest."""
+    """A request to set a member's role to `administrator`, `member` or `guest`."""
 
     role: str
 
 
 class NameRequest(msgspec.Struct, frozen=True):
-    """Call a member, a computer or a service so."""
+    """A request to rename a member, a node or a service."""
 
     name: str
 
 
 class ReasonRequest(msgspec.Struct, frozen=True):
-    """Why; everybody can read it, who is removed too."""
+    """The reason for a removal. All members can read it, including the one who is removed."""
 
     reason: str = ""
 
 
 class RemovalRequest(ReasonRequest, frozen=True):
-    """Why; and whether all go too whom the member invited, whom those did, and so on."""
+    """A request to remove a member. `with_invited` also removes everyone they invited, transitively."""
 
     with_invited: bool = False
 
 
 class OwnerRequest(msgspec.Struct, frozen=True):
-    """Give a service to a member, by name; empty: to oneself."""
+    """A request to transfer a service to the member of this name, or to the caller if `member` is empty."""
 
     member: str = ""
 
 
 class DelegatesRequest(msgspec.Struct, frozen=True):
-    """The members, by name, who may change a service as its owner may; all those before are replaced."""
+    """A request to replace a service's delegates: the members, by name, who may modify it like its owner."""
 
     members: tuple[str, ...]
 
 
 class ChangedAnswer(msgspec.Struct, frozen=True):
-    """The change is durable on `copies` computers. `warnings` say what should be done now."""
+    """The result of a change to the group.
+
+    Attributes:
+        durable_nodes: The number of nodes that have stored the change durably.
+        warnings: Follow-up actions that the caller should take.
+    """
 
     copies: int = msgspec.field(name="durable_nodes")
     warnings: tuple[str, ...] = ()
 
 
 class AuditLine(msgspec.Struct, frozen=True):
-    """Something that was done, by the word and the clock of `computer`.
+    """An entry in the group's audit log.
 
-    `kind` is group_created, joined, role_changed, member_removed, left, node_removed, invite_revoked,
-    token_created, token_revoked, exec or secret_keys_shared.
+    Attributes:
+        at_s: When it happened (Unix time), by the clock of `node`.
+        kind: `group_created`, `joined`, `role_changed`, `member_removed`, `left`, `node_removed`,
+            `invite_revoked`, `token_created`, `token_revoked`, `exec` or `secret_keys_shared`.
+        node: The node that recorded the entry. The entry is that node's claim.
     """
 
     at_s: float
@@ -731,7 +957,13 @@ class AuditLine(msgspec.Struct, frozen=True):
 
 
 class PassRequest(msgspec.Struct, frozen=True):
-    """A pass for whom `name` says, which opens these services; all, also later ones, when none is named."""
+    """A request to create an access token, which lets a device without a node use services.
+
+    Attributes:
+        name: A label for the token's holder.
+        services: The services that the token may access. If empty, it may access all, including future ones.
+        ttl_s: The token's lifetime in seconds.
+    """
 
     name: str
     services: tuple[str, ...] = ()
@@ -739,7 +971,13 @@ class PassRequest(msgspec.Struct, frozen=True):
 
 
 class PassReport(msgspec.Struct, frozen=True):
-    """A pass that `member` gave. `fate` is valid, expired, revoked, or void: the computer that gave it belongs no more, or two claim it."""
+    """An access token, without its password.
+
+    Attributes:
+        member: The member who created the token.
+        status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
+            longer in the group, or if two nodes claim to have created it.
+    """
 
     id: str
     name: str
@@ -750,7 +988,14 @@ class PassReport(msgspec.Struct, frozen=True):
 
 
 class PassAnswer(msgspec.Struct, frozen=True):
-    """A new pass; its password is told only here. `link` for browsers and `addresses` of services are empty unless this computer is a gateway in a home network."""
+    """A newly created access token. This is the only response that contains its password.
+
+    `link` and `addresses` are empty unless this node runs a LAN gateway.
+
+    Attributes:
+        link: A URL that logs a browser in with the token.
+        addresses: The URL of each accessible service, by service name.
+    """
 
     given: PassReport = msgspec.field(name="token")
     password: str
@@ -759,23 +1004,29 @@ class PassAnswer(msgspec.Struct, frozen=True):
 
 
 class PassRevokedAnswer(msgspec.Struct, frozen=True):
-    """Whose pass was revoked, and on how many computers that is kept already."""
+    """The name of a revoked access token, and the number of nodes that have stored the revocation durably."""
 
     name: str
     copies: int = msgspec.field(name="durable_nodes")
 
 
 class TicketReport(msgspec.Struct, frozen=True):
-    """One ticket. `fate` is open, used, expired, revoked, or void when its inviter may not invite (any more)."""
+    """An invite and its usage, without its join token.
+
+    Attributes:
+        uses: How many times the invite can be used in total.
+        status: `open`, `used`, `expired`, `revoked`, or `void` if its creator is not allowed to invite (any
+            longer).
+    """
 
     id: str
     inviter: str
     computer: str = msgspec.field(name="node")
-    """Where it was made."""
+    """The node on which the invite was created."""
     role: str
-    """What who joins with it becomes; empty for further computers."""
+    """The role that new members get. Empty if the invite is for nodes of an existing member."""
     member: str
-    """Whose further computers it admits; empty when it is for persons."""
+    """The existing member whose nodes the invite admits. Empty if the invite is for new members."""
     uses: int
     used_by: tuple[str, ...]
     expires_s: float = msgspec.field(name="expires_at_s")
@@ -784,7 +1035,7 @@ class TicketReport(msgspec.Struct, frozen=True):
 
 
 class FormerMemberReport(msgspec.Struct, frozen=True):
-    """Somebody who does not belong any more. `what` is removed or left."""
+    """A person who is no longer a member of the group. `status` is `removed` or `left`."""
 
     id: str
     name: str
@@ -797,7 +1048,13 @@ class FormerMemberReport(msgspec.Struct, frozen=True):
 
 
 class SendRequest(msgspec.Struct, frozen=True):
-    """A text for the members named, or with `to_all` for all the others. `reply_to` is the id of a message, or empty."""
+    """A request to send a text message to members.
+
+    Attributes:
+        to: The recipients, by name or ID.
+        to_all: Send the message to all other members.
+        reply_to: The ID of the message that this one replies to, or empty.
+    """
 
     text: str
     to: tuple[str, ...] = ()
@@ -806,7 +1063,13 @@ class SendRequest(msgspec.Struct, frozen=True):
 
 
 class SendAnswer(msgspec.Struct, frozen=True):
-    """The message is durable on `copies` nodes; `computers` of its recipients can read it."""
+    """The result of sending a message.
+
+    Attributes:
+        message: The new message's ID.
+        recipient_nodes: The number of the recipients' nodes that can decrypt the message.
+        durable_nodes: The number of nodes that have stored the message durably.
+    """
 
     message: str
     computers: int = msgspec.field(name="recipient_nodes")
@@ -814,8 +1077,15 @@ class SendAnswer(msgspec.Struct, frozen=True):
 
 
 class MessageReport(msgspec.Struct, frozen=True):
-    """One message. `to` is empty for one to all members. A message that is not `readable` was sent before this computer
-    belonged to its member. `delivered_s` and `read_s`: when it came to each recipient (of a message that was sent here).
+    """A text message between members.
+
+    Attributes:
+        cursor: The message's position in the local mailbox. Pass it as `after` to get later messages.
+        to: The recipients. Empty for a message to all members.
+        readable: False if the message was sent before this node was added, so that the node cannot decrypt
+            it.
+        delivered_s: For a sent message, when it reached each recipient (Unix time).
+        read_s: For a sent message, when each recipient read it (Unix time).
     """
 
     id: str
@@ -833,7 +1103,10 @@ class MessageReport(msgspec.Struct, frozen=True):
 
 
 class MessagesQuery(msgspec.Struct, frozen=True):
-    """Messages behind the place `after`: those that came, or with `sent` those that were sent."""
+    """A query for received messages after the cursor `after`.
+
+    With `sent`, it returns sent messages instead.
+    """
 
     after: int = 0
     sent: bool = False
@@ -842,7 +1115,12 @@ class MessagesQuery(msgspec.Struct, frozen=True):
 
 
 class MessagesReport(msgspec.Struct, frozen=True):
-    """Messages in order. `place` is where to go on; `last` tells that there are no more now."""
+    """One page of messages, oldest first.
+
+    Attributes:
+        cursor: The value to pass as `after` to get the next page.
+        at_end: Whether there are no further messages at present.
+    """
 
     messages: tuple[MessageReport, ...]
     place: int = msgspec.field(name="cursor")
@@ -850,33 +1128,40 @@ class MessagesReport(msgspec.Struct, frozen=True):
 
 
 class MarkReadRequest(msgspec.Struct, frozen=True):
-    """The ids of messages that were read."""
+    """A request to mark the messages with these IDs as read."""
 
     messages: tuple[str, ...]
 
 
 class MarkReadAnswer(msgspec.Struct, frozen=True):
-    """So many of them were not read before."""
+    """The number of messages that were unread before they were marked as read."""
 
     count: int
 
 
 class PublishRequest(msgspec.Struct, frozen=True):
-    """An application's event: the name of its topic, and any JSON value of at most 16 KiB."""
+    """A request to publish an application event to `topic`. `data` is any JSON value of at most 16 KiB."""
 
     topic: str
     data: Any = None
 
 
 class PublishAnswer(msgspec.Struct, frozen=True):
-    """The event is durable on `copies` nodes."""
+    """The ID of a published event, and the number of nodes that have stored it durably."""
 
     event: str
     copies: int = msgspec.field(name="durable_nodes")
 
 
 class EventReport(msgspec.Struct, frozen=True):
-    """One event. An application's has `data`; the group's (topic `group`) has `kind`, `text` and whom it concerns."""
+    """An event in the group's publish-subscribe log.
+
+    An application's event carries `data`. An event of colla itself has the topic `group`, and carries `kind`,
+    `text` and its subject (`service`, `about_node` or `about_member`).
+
+    Attributes:
+        cursor: The event's position in the local log. Pass it as `after` to get later events.
+    """
 
     id: str
     place: int = msgspec.field(name="cursor")
@@ -893,9 +1178,13 @@ class EventReport(msgspec.Struct, frozen=True):
 
 
 class EventsQuery(msgspec.Struct, frozen=True):
-    """Events behind the place `after`, or behind where `subscriber` is. `topics` are separated by commas; none: all.
+    """A query for group events after a cursor.
 
-    A new subscriber begins with what comes from now on, or with `past` with all that is kept.
+    Attributes:
+        after: The cursor to start after.
+        subscriber: Start after this subscriber's stored cursor instead.
+        topics: Topics separated by commas. If empty, all topics match.
+        past: Start a new subscriber at the oldest retained event. By default it receives only future events.
     """
 
     after: int = 0
@@ -906,7 +1195,12 @@ class EventsQuery(msgspec.Struct, frozen=True):
 
 
 class EventsReport(msgspec.Struct, frozen=True):
-    """Events in order. `place` is where to go on; `last` tells that there are no more now."""
+    """One page of group events, oldest first.
+
+    Attributes:
+        cursor: The value to pass as `after` to get the next page.
+        at_end: Whether there are no further events at present.
+    """
 
     events: tuple[EventReport, ...]
     place: int = msgspec.field(name="cursor")
@@ -914,22 +1208,27 @@ class EventsReport(msgspec.Struct, frozen=True):
 
 
 class TakenRequest(msgspec.Struct, frozen=True):
-    """The subscriber has taken all events up to this place."""
+    """An acknowledgment that a subscriber has processed all events up to and including `cursor`."""
 
     place: int = msgspec.field(name="cursor")
 
 
 class SubscriberReport(msgspec.Struct, frozen=True):
-    """A subscriber of this computer, and up to which place it has taken the events."""
+    """A named event subscriber on this node, and the cursor up to which it has acknowledged events."""
 
     name: str
     place: int = msgspec.field(name="cursor")
 
 
 class PresenceReport(msgspec.Struct, frozen=True):
-    """One member, for people: here or not, since when, on which computers, and what those that are here give together.
+    """Whether a member is online, on which nodes, and with which resources.
 
-    `seen_s` is when this computer last knew one of the member's computers here; 0.0 when it never did.
+    Attributes:
+        since_s: When the member's current state began.
+        last_seen_s: When the local node last saw one of the member's nodes online (Unix time), or 0.0 if it
+            never did.
+        cpus: The CPUs that the member's online nodes contribute together. `memory_bytes` and `disk_bytes` are
+            totals too.
     """
 
     member: str
@@ -950,10 +1249,18 @@ class PresenceReport(msgspec.Struct, frozen=True):
 
 
 class EnvironmentReport(msgspec.Struct, frozen=True):
-    """An execution environment of this computer. `command` is empty when it is built in; `given` tells whether the
-    contribution names it, `attached` whether its program works now, and `problem` why not. `not_contained` says what it does
-    not keep a program from, as ends of sentences; `secrets_kept` who else writes services' secrets to this computer's disk, if
-    anybody does. It `refuses_strangers` where nothing bounds the memory or the processes of their programs.
+    """The status of an execution environment (a runtime for replicas) on this node.
+
+    Attributes:
+        command: The command that starts a custom environment. Empty for a built-in one.
+        contributed: Whether the node's contribution offers this environment to the group.
+        attached: Whether the environment's process is running and working.
+        error: Why it is not attached.
+        not_contained: The gaps in its isolation, as sentence fragments that say what a replica can still do.
+        secrets_on_disk: The third-party software that writes services' secrets to this machine's disk, if
+            any.
+        refuses_untrusted: Whether it refuses untrusted services because it cannot limit their memory or
+            processes.
     """
 
     kind: str
@@ -973,24 +1280,33 @@ class EnvironmentReport(msgspec.Struct, frozen=True):
 
 
 class AttachRequest(msgspec.Struct, frozen=True):
-    """Attach the environment that this command starts; the first word is the program, with its whole path."""
+    """A request to add a custom execution environment that `command` starts.
+
+    `command[0]` is an absolute path.
+    """
 
     command: tuple[str, ...]
 
 
-# -- objects: files and folders that the group keeps, under names
+# -- objects: named files and directories that the group stores
 
 LISTED_MAX = 1000
-"""Objects in one answer; `after` asks for the next ones."""
+"""The most objects in one response. Use `after` to request the next page."""
 
 
 class PutRequest(msgspec.Struct, frozen=True):
-    """Store the folder or file at this path of this computer as an object.
+    """A request to store a local file or directory in the group as an object.
 
-    With `name` it becomes one of the group's files; without one it is only stored, for a service. `sealed`: only the
-    members of `sealed_for` (none: all of the group) can read it. `replace`: also if the name is another member's.
-    `expected`: only if the name leads to this object now (empty text: to nothing). `transfer` is a text of the
-    caller's choice under which `transfers` shows how far it is.
+    Attributes:
+        path: The absolute path on this machine.
+        name: The name under which the object is listed. If empty, the object is only stored, for use by a
+            service.
+        encrypted: Whether to encrypt the object.
+        encrypted_for: The members who can decrypt it. If empty, all members can.
+        replace: Overwrite the name even if another member owns it.
+        expected: Compare-and-swap: write only if the name now refers to this object ID. An empty string
+            requires that the name is unused, and None skips the check.
+        transfer: An ID of the caller's choice, under which the list of transfers reports the progress.
     """
 
     path: str
@@ -1003,8 +1319,13 @@ class PutRequest(msgspec.Struct, frozen=True):
 
 
 class PutAnswer(msgspec.Struct, frozen=True):
-    """An object was stored; `copies` repository agents hold it durably, of `wanted`. `records`: computers that know its
-    name durably.
+    """The result of storing an object.
+
+    Attributes:
+        object: The object's ID.
+        copies: The number of repository agents that have stored the content durably.
+        desired_copies: The number of copies that the group aims for.
+        durable_nodes: The number of nodes that have stored the object's name durably.
     """
 
     object: str
@@ -1018,7 +1339,14 @@ class PutAnswer(msgspec.Struct, frozen=True):
 
 
 class GetRequest(msgspec.Struct, frozen=True):
-    """Write what the name leads to (or, with `object`, led to) to the new file or folder `target` of this computer."""
+    """A request to download a named object to this machine.
+
+    Attributes:
+        target: The absolute path of the file or directory to create.
+        object: The object ID of an earlier version of the name. If empty, the current version is downloaded.
+        replace: Overwrite `target` if it exists.
+        transfer: An ID of the caller's choice, under which the list of transfers reports the progress.
+    """
 
     name: str
     target: str
@@ -1028,7 +1356,7 @@ class GetRequest(msgspec.Struct, frozen=True):
 
 
 class GetAnswer(msgspec.Struct, frozen=True):
-    """What was written to `target`."""
+    """A description of the object that was downloaded to `target`."""
 
     name: str
     object: str
@@ -1041,7 +1369,7 @@ class GetAnswer(msgspec.Struct, frozen=True):
 
 
 class ListRequest(msgspec.Struct, frozen=True):
-    """The named objects that begin with `prefix` and stand behind `after`, in the order of their names."""
+    """A query for the objects whose names start with `prefix` and sort after `after`, ordered by name."""
 
     prefix: str = ""
     after: str = ""
@@ -1049,8 +1377,16 @@ class ListRequest(msgspec.Struct, frozen=True):
 
 
 class ObjectReport(msgspec.Struct, frozen=True):
-    """One named object. `copies` present repository agents hold it, of `wanted` that could. `conflicts`: concurrent
-    versions that lost and are kept. `sealed_for`: members who can read it, `readable`: this computer can.
+    """A named object and its replication status.
+
+    Attributes:
+        object: The ID of the object that the name refers to.
+        copies: The number of online repository agents that store the object.
+        desired_copies: The number of copies that the group aims for, limited by the agents that could store
+            one.
+        encrypted_for: The members who can decrypt it.
+        readable: Whether this node can decrypt it.
+        conflicts: The number of concurrently written versions that lost to this one and are retained.
     """
 
     name: str
@@ -1069,13 +1405,18 @@ class ObjectReport(msgspec.Struct, frozen=True):
 
 
 class VersionsRequest(msgspec.Struct, frozen=True):
-    """All that is known of one name."""
+    """A query for all known versions of the object name `name`."""
 
     name: str
 
 
 class VersionReport(msgspec.Struct, frozen=True):
-    """One version of a name. `standing`: current, conflict or earlier. An empty `object` means that it was removed."""
+    """One version of a named object.
+
+    Attributes:
+        status: `current`, `conflict` (written concurrently, and lost) or `earlier`.
+        object: The object's ID. Empty if this version removed the name.
+    """
 
     standing: str = msgspec.field(name="status")
     object: str
@@ -1091,7 +1432,7 @@ class VersionReport(msgspec.Struct, frozen=True):
 
 
 class RemoveRequest(msgspec.Struct, frozen=True):
-    """Let the name lead to nothing. As for `PutRequest`: `replace` another member's, only what is `expected`."""
+    """A request to remove an object's name. `replace` and `expected` work as in `ObjectPutRequest`."""
 
     name: str
     replace: bool = False
@@ -1099,27 +1440,27 @@ class RemoveRequest(msgspec.Struct, frozen=True):
 
 
 class NamedAnswer(msgspec.Struct, frozen=True):
-    """What the name leads to is durable on `records` computers."""
+    """The object name that changed, and the number of nodes that have stored the change durably."""
 
     name: str
     records: int = msgspec.field(name="durable_nodes")
 
 
 class ShareRequest(msgspec.Struct, frozen=True):
-    """Let these members as well (none named: the whole group) read a sealed object."""
+    """A request to let more members decrypt an encrypted object. Empty `members` means the whole group."""
 
     name: str
     members: tuple[str, ...] = ()
 
 
 class CheckRequest(msgspec.Struct, frozen=True):
-    """Read everything that is stored on this computer now."""
+    """A request to verify all object data stored on this node. `transfer` is an ID for tracking progress."""
 
     transfer: str = ""
 
 
 class CheckAnswer(msgspec.Struct, frozen=True):
-    """What was read, and how many pieces were damaged: those are fetched again from other computers."""
+    """The amount of object data that was verified. Corrupt chunks are fetched again from other nodes."""
 
     chunks: int
     size_bytes: int
@@ -1127,8 +1468,14 @@ class CheckAnswer(msgspec.Struct, frozen=True):
 
 
 class TransferReport(msgspec.Struct, frozen=True):
-    """A put, get or check under way. `phase`: storing, copying, fetching, writing or checking; the bytes are those of the
-    phase. While copying, `copies` of `wanted` are durable. One that several ask for is told once for each of their ids.
+    """The progress of a running upload, download or integrity check of objects.
+
+    A transfer that several callers requested is listed once for each of their IDs.
+
+    Attributes:
+        phase: `storing`, `copying`, `fetching`, `writing` or `checking`.
+        done_bytes: The progress within the current phase, out of `total_bytes`.
+        copies: In the phase `copying`, the number of durable copies so far, out of `desired_copies`.
     """
 
     id: str
@@ -1141,11 +1488,11 @@ class TransferReport(msgspec.Struct, frozen=True):
     wanted: int = msgspec.field(default=0, name="desired_copies")
 
 
-# -- secrets of services. No answer ever has a value
+# -- secrets of services. Only `SecretValuesResponse` returns their values
 
 
 class SecretsRequest(msgspec.Struct, frozen=True):
-    """Give these secrets new values, by their names. What runs is replaced, one replica after the other."""
+    """A request to set a service's secrets (name -> value). Its replicas are then replaced one at a time."""
 
     secrets: Annotated[dict[str, str], Meta(min_length=1, max_length=SECRETS_MAX)]
 
@@ -1154,7 +1501,7 @@ class SecretsRequest(msgspec.Struct, frozen=True):
 
 
 class SecretValues(msgspec.Struct, frozen=True):
-    """Secrets in clear, by their names."""
+    """The decrypted secrets of a service (name -> value)."""
 
     secrets: dict[str, str]
 
@@ -1163,9 +1510,13 @@ class SecretValues(msgspec.Struct, frozen=True):
 
 
 class SecretReport(msgspec.Struct, frozen=True):
-    """One secret: set, or needed and not set. `computers` could read it from the start: those of the owner and of who set it.
+    """A secret of a service that is set, or that is required and not yet set. It never includes the value.
 
-    `needed`: without it no replica starts. `set_at_s` is 0 while it is not set.
+    Attributes:
+        required: Whether replicas cannot start without the secret.
+        set_at_s: When it was set (Unix time), or 0 if it is not set.
+        nodes: The nodes for which it was originally encrypted: those of the owner and of the member who set
+            it.
     """
 
     name: str

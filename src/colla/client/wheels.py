@@ -1,7 +1,11 @@
-"""The Python packages that a service needs, fetched as wheels when it is deployed, so that executors fetch nothing.
+"""Downloads a service's Python packages as wheels at deploy time, so that executors need no package index.
 
-uv resolves what the folder asks for, once per target, to wheels alone where that is possible; what exists only as source is built here, if
-the caller lets its code run. A folder that names no packages has those of its virtual environment. Each wheel is fetched once and checked against its SHA-256. Where the folder's own file gives hashes, only those will do.
+uv resolves the project's requirements once per target platform, to wheels where possible. Source-only
+packages are built locally if the caller allows their code to run. A project that lists no requirements gets
+the packages of its virtual environment.
+
+Each wheel is downloaded once and verified against its SHA-256. If the project's own file pins hashes, only
+those are accepted.
 """
 
 from __future__ import annotations
@@ -31,12 +35,12 @@ from colla.model.wheelhouse import FOLDER, WHEELS_MAX, LockedWheel, Target, writ
 from colla.uv_program import UV_HINT, find_uv
 
 SOURCES: Final = ("uv.lock", "requirements.lock", "requirements.txt", "pyproject.toml")
-"""The files that say which packages are needed, the most exact first."""
+"""The files that list a project's packages, the most precise first."""
 WHEELHOUSE_BYTES_MAX: Final = 2 << 30
 BLOCK_BYTES: Final = 1 << 20
 RESOLVE_S_MAX: Final = 300.0
 ANSWER_S_MAX: Final = 60.0
-"""How long a package index may say nothing."""
+"""How long a package index may stay silent during a download."""
 TARGETS_MAX: Final = 24
 UV_PLATFORMS: Final = {
     "linux-x86_64": "x86_64-manylinux_2_28",
@@ -44,12 +48,12 @@ UV_PLATFORMS: Final = {
     "darwin-aarch64": "aarch64-apple-darwin",
     "darwin-x86_64": "x86_64-apple-darwin",
 }
-"""What uv calls them. 2.28 is the oldest C library that colla itself runs with."""
+"""uv's name for each platform. glibc 2.28 is the oldest C library that colla itself supports."""
 RESOLVE_HINT: Final = (
-    "Check the names and versions of its packages; `[python]` in colla.toml names other versions of Python."
+    "Check the package names and versions. To target other Python versions, set `[python]` in colla.toml."
 )
 BUILD_HINT: Final = (
-    "Install here what it needs to be built (a compiler, headers), or choose a version that has a wheel."
+    "Install the package's build dependencies (a compiler, headers), or choose a version that has a wheel."
 )
 _VERSION: Final = re.compile(r"3\.\d{1,2}")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
@@ -58,9 +62,10 @@ Tell = Callable[[str], None]
 
 
 class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[python]`: for which versions (`3.12`) and platforms (`linux-aarch64`) of the executors packages are bundled.
+    """The `[python]` section of colla.toml: the executors' Python versions and platforms to bundle packages
+    for.
 
-    Without a word: for those of this computer.
+    Examples are `3.12` and `linux-aarch64`. Both default to those of the deploying machine.
     """
 
     versions: tuple[str, ...] = ()
@@ -68,7 +73,14 @@ class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PackagesWanted(msgspec.Struct, frozen=True):
-    """What has to be bundled: the file or virtual environment that names the packages, if any; for which targets; and `more` of ours."""
+    """The Python packages to bundle with a service.
+
+    Attributes:
+        source: The file or virtual environment that lists the packages. May be empty.
+        targets: The Python versions and platforms to bundle them for.
+        extra_packages: The packages that colla adds, such as a WSGI server.
+        may_build: Whether source-only packages may be built locally.
+    """
 
     source: str
     targets: tuple[Target, ...]
@@ -95,7 +107,7 @@ class _Package(msgspec.Struct, frozen=True):
 
 
 class _Resolved(msgspec.Struct, frozen=True):
-    """The part of a `pylock.toml` (PEP 751) that matters."""
+    """The part of a `pylock.toml` (PEP 751) that colla uses."""
 
     packages: tuple[_Package, ...] = ()
 
@@ -103,10 +115,14 @@ class _Resolved(msgspec.Struct, frozen=True):
 def packages_wanted(
     folder: Path, top: frozenset[str], settings: PythonSettings, framework: str = "", server: str = ""
 ) -> PackagesWanted | None:
-    """What the folder asks for; None when it names no package, or brings a wheelhouse of its own.
+    """Return the Python packages that a project needs, or None if it needs none or has its own wheelhouse.
 
-    `framework` is a package without which it cannot run, `server` one that has to be added.
-    Raises `CollaError`: `bad_colla_toml` for targets that nobody knows, `unreadable`, `packages_missing`.
+    Args:
+        top_level: The names of the entries in `directory`.
+        framework: A package that the program is known to require.
+        server: A server package to add.
+    Raises:
+        CollaError: `bad_colla_toml` for an unknown target, `unreadable` or `packages_missing`.
     """
     if FOLDER in top:
         return None
@@ -115,8 +131,8 @@ def packages_wanted(
     if framework and not source:
         raise CollaError(
             "packages_missing",
-            f"It uses {framework}, and neither a requirements.txt nor a .venv says which packages it needs.",
-            "Where it runs for you: python3 -m pip freeze > requirements.txt",
+            f"The project uses {framework}, but has no requirements.txt or .venv that lists its packages.",
+            "In an environment where it runs, execute: python3 -m pip freeze > requirements.txt",
         )
     if not source and not server:
         return None
@@ -124,7 +140,7 @@ def packages_wanted(
 
 
 def _environment_of(folder: Path, framework: str) -> str:
-    """The virtual environment in the folder; else the active one, or one beside the folder, if that has its framework."""
+    """Return the project's virtual environment, or else an active or adjacent one that has the framework."""
     for mark in sorted(folder.glob("*/pyvenv.cfg")):
         if _installed(mark.parent, folder).keys() - {"setuptools"}:
             return mark.parent.name
@@ -134,7 +150,7 @@ def _environment_of(folder: Path, framework: str) -> str:
 
 
 def _installed(environment: Path, folder: Path) -> dict[str, str]:
-    """What is installed there, by name, as lines of a requirements.txt. Nothing of it is run."""
+    """Return a virtual environment's packages as name -> requirements.txt line, without running its code."""
     found = {}
     for path in sorted(environment.glob("lib/*/site-packages/*.dist-info")):
         package = importlib.metadata.PathDistribution(path)
@@ -160,7 +176,7 @@ def _names_packages(path: Path) -> bool:
     except OSError as error:
         raise CollaError("unreadable", f"{path} cannot be read: {error.strerror}.") from None
     except tomllib.TOMLDecodeError as error:
-        raise CollaError("unreadable", f"{path} is not right: {error}.", "Correct that line.") from None
+        raise CollaError("unreadable", f"{path} is invalid: {error}.", "Correct that line.") from None
     return any(line.partition("#")[0].strip() for line in text.splitlines())
 
 
@@ -176,24 +192,28 @@ def _targets(settings: PythonSettings) -> Iterator[Target]:
                 raise CollaError(
                     "bad_colla_toml",
                     f"No packages can be bundled for Python {version} on {name}.",
-                    f"Versions are written 3.12; platforms are {', '.join(UV_PLATFORMS)}.",
+                    f"Write versions like 3.12. The supported platforms are {', '.join(UV_PLATFORMS)}.",
                 )
             yield Target(version, *name.split("-", 1))
 
 
 def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
-    """Copy the folder to `into`, with its wheelhouse; a sentence about what was bundled, for people.
+    """Copy a project to `destination`, and add a wheelhouse with its Python packages.
 
-    Raises `CollaError`: `uv_missing`, `packages_missing` (what uv says), `fetch_failed`, `packages_too_large`.
+    Returns:
+        A sentence for the user that summarizes what was bundled.
+    Raises:
+        CollaError: `uv_missing`, `packages_missing` (with uv's message), `fetch_failed` or
+            `packages_too_large`.
     """
     uv = find_uv()
     if uv is None:
-        raise CollaError("uv_missing", "It needs Python packages, and uv is missing.", UV_HINT)
+        raise CollaError("uv_missing", "The project needs Python packages, but uv is not installed.", UV_HINT)
     if len(wanted.targets) > TARGETS_MAX:
         raise CollaError(
-            "bad_colla_toml", f"{TARGETS_MAX} combinations of version and platform are possible."
+            "bad_colla_toml", f"At most {TARGETS_MAX} combinations of Python version and platform are allowed."
         )
-    folder = folder.resolve()  # uv runs inside of it.
+    folder = folder.resolve()  # uv runs in this directory, so the path must be absolute.
     gather(folder, into)
     house = into / FOLDER
     house.mkdir()
@@ -204,7 +224,7 @@ def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
             tell(f"resolving {wanted.source} for {target}")
             wheels = []
             for package in _resolve(uv, folder, source, wanted, target, Path(temporary)).packages:
-                # What is added for our own command has no hash in the folder's file.
+                # The packages that colla adds for the start command have no hash in the project's file.
                 named = re.sub(r"[-_.]+", "[-_.]+", package.name)
                 own = hashes and (
                     not wanted.more or re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace"))
@@ -221,11 +241,11 @@ def bundle(folder: Path, wanted: PackagesWanted, into: Path, tell: Tell) -> str:
     where = ", ".join(str(target) for target in wanted.targets)
     origin = f" from {wanted.source}" if wanted.source else ""
     megabytes = sum(fetched.values()) / 1e6
-    return f"{len(fetched)} Python packages ({megabytes:.1f} MB){origin} travel along, for {where}."
+    return f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
 
 
 def _source(uv: str, folder: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:
-    """The file that uv resolves, and the hashes that are in it (none: any will do)."""
+    """Return the requirements file for uv and the hashes that it pins. An empty set allows any hash."""
     path = folder / name
     if path.is_dir():
         lines = _installed(path, folder).values() if name else ()
@@ -259,7 +279,7 @@ def _resolve(
         "--output-file",
         str(lock),
     ]
-    # Any interpreter will do to ask with; without one named, uv starts all that the computer has.
+    # Any interpreter works here. If none is named, uv starts every interpreter on the machine.
     command += ["--python", sys.executable, "--python-version", target.python]
     command += ["--python-platform", UV_PLATFORMS[target.platform]]
     (temporary / "more.txt").write_text("\n".join(wanted.more))
@@ -274,7 +294,7 @@ def _resolve(
     try:
         return msgspec.toml.decode(lock.read_bytes(), type=_Resolved)
     except (OSError, msgspec.DecodeError) as error:
-        raise CollaError("packages_missing", f"What uv resolved cannot be read: {error}.", UV_HINT) from None
+        raise CollaError("packages_missing", f"The lock file that uv wrote cannot be read: {error}.", UV_HINT) from None
 
 
 def _run(command: list[str], folder: Path, what: str, hint: str = RESOLVE_HINT) -> None:
@@ -294,7 +314,9 @@ def _run(command: list[str], folder: Path, what: str, hint: str = RESOLVE_HINT) 
 def _build(
     uv: str, package: _Package, hashes: frozenset[str], target: Target, folder: Path, temporary: Path
 ) -> _Package:
-    """The package with a wheel, built from its source once for all targets."""
+    """Build a wheel from the package's source, once for all targets, and return the package with that
+    wheel.
+    """
     place = temporary / f"{package.name}-{package.version}"
     if not place.exists():
         place.mkdir()
@@ -313,29 +335,29 @@ def _build(
             _run(command, folder, f"build {package.name}", BUILD_HINT)
     wheel = next(place.glob("*.whl"))
     if not wheel.name.endswith("-none-any.whl") and target != _here():
-        message = f"{package.name} has no wheel for {target}, and what is compiled here is for {_here()}."
+        message = f"{package.name} has no wheel for {target}, and this machine can only compile it for {_here()}."
         raise CollaError(
-            "packages_missing", message, "Deploy from such a computer, or change `[python]` in colla.toml."
+            "packages_missing", message, "Deploy from a machine of that platform, or change `[python]` in colla.toml."
         )
     made = _File({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
     return _Package(package.name, wheel.name.split("-")[1], (made,))
 
 
 def _source_of(package: _Package, hashes: frozenset[str], folder: Path, place: Path) -> Path:
-    """Its archive or folder on this computer."""
+    """Fetch the package's source if necessary, and return the local archive or directory."""
     if package.vcs is not None:
         _run(["git", "clone", "--quiet", "--", package.vcs.url, "source"], place, f"fetch {package.name}")
         _run(["git", "checkout", "--quiet", package.vcs.commit], place / "source", f"fetch {package.name}")
         return place / "source" / package.vcs.subdirectory
     one = package.sdist or package.archive or package.directory or _File()
-    # Versions of uv disagree on whether a path counts from the lock or from where it was asked.
+    # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
     path = next((base / one.path for base in (folder, place.parent) if (base / one.path).exists()), folder)
     if package.directory is not None:
         return path
     url, expected = one.url or path.resolve().as_uri(), one.hashes.get("sha256", "")
     if hashes and expected not in hashes:
         raise CollaError(
-            "packages_missing", f"The hashes that the folder gives do not allow the source of {package.name}."
+            "packages_missing", f"The source of {package.name} does not match the hashes that the project pins."
         )
     archive = place / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     _download(url, archive, expected, WHEELHOUSE_BYTES_MAX)
@@ -345,38 +367,40 @@ def _source_of(package: _Package, hashes: frozenset[str], folder: Path, place: P
 def _fetch(
     package: _Package, hashes: frozenset[str], house: Path, fetched: dict[str, int], tell: Tell
 ) -> LockedWheel:
-    """One wheel, in the wheelhouse; `fetched` holds the sizes of those that are there already."""
+    """Download a package's wheel into the wheelhouse, unless `fetched` (file name -> bytes) already
+    has it.
+    """
     what = f"{package.name} {package.version}".strip()
     if not package.wheels or not package.version:
         raise CollaError(
             "packages_missing",
             f"There is no wheel of {what}.",
-            "`colla deploy` builds one.",
+            "Use `colla deploy`, which can build one.",
         )
     one = package.wheels[0]
     expected = one.hashes.get("sha256", "")
     if not expected or (hashes and expected not in hashes):
         raise CollaError(
             "packages_missing",
-            f"The hashes that the folder gives do not allow the wheel of {what} that fits.",
+            f"The wheel of {what} does not match the hashes that the project pins.",
         )
     url = one.url or (house.parent / one.path).resolve().as_uri()
     name = urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     locked = LockedWheel(package.name, package.version, expected, name)
     if name not in fetched:
         if len(fetched) >= WHEELS_MAX:
-            raise CollaError("packages_too_large", f"More than {WHEELS_MAX} packages cannot travel.")
+            raise CollaError("packages_too_large", f"A service can bundle at most {WHEELS_MAX} packages.")
         tell(f"fetching {what}")
         fetched[name] = _download(url, house / name, expected, WHEELHOUSE_BYTES_MAX - sum(fetched.values()))
     return locked
 
 
 def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
-    """Its size. Raises `CollaError`."""
+    """Download `url` to `path`, verify its SHA-256, and return its size in bytes. Raises `CollaError`."""
     shown = url.rpartition("/")[2]
     hasher, size = hashlib.sha256(), 0
     try:
-        # http(s) or a file of the deployer's own: whatever the deployer's index said.
+        # The URL comes from the user's own package index, and may be http(s) or a local file.
         with urllib.request.urlopen(url, timeout=ANSWER_S_MAX) as answer, path.open("wb") as file:
             while block := answer.read(BLOCK_BYTES):
                 size += len(block)
@@ -389,5 +413,5 @@ def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
     except (OSError, urllib.error.URLError) as error:
         raise CollaError("fetch_failed", f"{shown} could not be fetched: {error}.", "Try again.") from None
     if expected and hasher.hexdigest() != expected:
-        raise CollaError("fetch_failed", f"{shown} is not what its hash says.", "Try again.")
+        raise CollaError("fetch_failed", f"{shown} does not match its SHA-256 hash.", "Try again.")
     return size

@@ -1,15 +1,15 @@
-"""The rooms of a node, the order in which they hear, and the door between them and the world.
+"""The core of a node: its subsystems, their dispatch order, and the entry points `start` and `step`.
 
-`start` and `step` are all that the runner and the simulator call. What happens is heard by the methods that say so, and what these
-conclude by others (`contract/hearing.py`). Where several rooms hear the same, they do in the order of `Core.rooms`: who
-belongs comes before who is here, that before the services, and those before the objects that they need and what people are told.
-How an effect ended is told to who asked for it, and to nobody else (`Outbox.asker`).
+The real runtime and the simulator call only `start` and `step`. Events go to the methods that declare them
+with `@handles` (`contract/dispatch.py`). If several subsystems handle one event, they run in the order of
+`Core.subsystems`: membership, presence, services, objects, and then messaging. An effect's outcome goes to
+the callback that was registered with its id (`Outbox.take_callback`).
 
-Of peers that are not accepted only the handshake is heard; messages of this node to itself are heard within the same step.
-Requests that write wait until this node may: after a start it first meets somebody, since its disk may be an old one.
-A node that starts with `disk_full` only reads: it writes nothing, and so promises nothing to anybody.
+Only handshake messages are accepted from peers that have not been admitted. Requests that write records wait
+until the node has synced with a peer after its start, because its disk may have been restored from an old
+copy. A node that starts with `disk_full` is read-only, and therefore makes no promises.
 
-Invariant: one step is finished before the next begins, with all messages of this node to itself.
+Invariant: each step, including all messages that the node sends to itself, finishes before the next begins.
 """
 
 from __future__ import annotations
@@ -90,30 +90,35 @@ from colla.model.service import Service
 
 START_CELL = "start"
 LOOPS_MAX = 10_000
-"""Messages of a node to itself within one step; more is a bug."""
+"""The most messages that a node may send to itself in one step. Exceeding it indicates a bug."""
 
 
 class Contribute(Request, frozen=True):
-    """The owner decides anew what this node gives. Answer: `Contributed`, at once, with no other node needed."""
+    """A request to change this node's contribution.
+
+    It needs no other node. Response: `ContributionApplied`.
+    """
 
     contribution: Contribution
 
 
 class Contributed(msgspec.Struct, frozen=True):
-    """What this node gives from now on, and how many replicas still have to move or stop."""
+    """The response to `SetContribution`: the new contribution, and how many replicas are still on
+    this node.
+    """
 
     contribution: Contribution
     replicas_left: int
 
 
 class WaitingDue(Timer, frozen=True):
-    """A request waited for the permission to write for long enough."""
+    """A timer that fires when a request has waited too long for permission to write."""
 
     request: int
 
 
 class Core:
-    """The rooms of one node."""
+    """The deterministic state machine of one node, composed of all its subsystems."""
 
     def __init__(
         self,
@@ -130,7 +135,13 @@ class Core:
         disk_full: bool = False,
         start_before: int = 0,
     ) -> None:
-        """`start_before`: the number of the agents that this process had until now, which the disk may not know."""
+        """Build the subsystems and restore their state from `durable`.
+
+        Args:
+            held: The objects on this node's disk, with their sizes in bytes.
+            previous_start_number: The start number of this process's previous core, which may not have
+                reached the disk.
+        """
         self.identity = identity
         self.config = config
         self.own = Own(contribution, environments, disk_full)
@@ -159,7 +170,9 @@ class Core:
         self.codec = Codec(messages, config.frame_bytes_max)
 
     def _know(self, rng: Random, durable: Durable, version: str) -> None:
-        """What all nodes of a group know: its records, who belongs, what there is, and who is here."""
+        """Build the subsystems for the state that all nodes share: records, membership, catalog and
+        presence.
+        """
         identity, config, outbox = self.identity, self.config, self.outbox
         self.book = book = with_topics(RecordBook(identity, config.records, rng, outbox, durable), config)
         self.membership = Membership(identity.group, book, book.quarantine)
@@ -171,7 +184,7 @@ class Core:
         )
         self.names: Names = Names(book, self.membership, self.catalogue, book.quarantine)
         self.sessions = Sessions(identity, config.records, rng, outbox, book)
-        # Who carries a message can name any origin: only what counts whoever says it may travel so.
+        # A forwarding node can forge the origin, so multicast may carry only self-authenticating messages.
         carried = Codec((RecordsNews, News), config.frame_bytes_max)
         self.multicast = Multicast(identity, config.records, rng, outbox, carried)
         self.writes = Writes(
@@ -212,7 +225,7 @@ class Core:
         )
 
     def _work(self, holdings: Holdings) -> None:
-        """What this node does for the group and its member."""
+        """Build the subsystems that do work for the group and for this node's member."""
         setting, config, outbox, writes = self.setting, self.config, self.outbox, self.writes
         references = References(self.book, self.membership, self.catalogue, self.names)
         self.holdings = holdings
@@ -237,7 +250,8 @@ class Core:
         self.passes = Passes(setting, self.membership, writes)
         self.mailbox = Mailbox(setting, self.book, writes)
         self.happenings = Happenings(setting, self.book, writes)
-        # The order in which they hear. The node itself comes last: it says goodbye, and carries out what had to wait.
+        # This is the dispatch order. The core itself comes last: it announces a shutdown and runs deferred
+        # requests.
         self.rooms = (
             holdings,
             self.membership,
@@ -269,7 +283,7 @@ class Core:
         )
 
     def _serve(self, holdings: Holdings, shares: DiskShares) -> tuple[object, ...]:
-        """The rooms that services need, in the order in which they hear."""
+        """Build the subsystems that manage services, and return them in dispatch order."""
         setting = self.setting
         self.keyring = Keyring(setting)
         self.user = UserAgent(setting)
@@ -293,7 +307,7 @@ class Core:
             confidant,
         )
 
-    # -- what the shell and the faces read ------------------------------------------------------------------
+    # State that the runtime and the API read.
 
     @property
     def contribution(self) -> Contribution:
@@ -305,26 +319,26 @@ class Core:
 
     @property
     def joined(self) -> bool:
-        """Whether the group's records, as this node has them, name this node."""
+        """Whether the local membership records list this node."""
         return self.membership.node(self.identity.node) is not None
 
     def node_name(self, node: NodeId) -> str:
-        """A node's name, or the beginning of its id while it is unknown."""
+        """Return the node's name, or a prefix of its id if the node is unknown."""
         return self.setting.name(node)
 
     def shown_name(self, service: Service) -> str:
-        """What the service resolves as: its short name, or `name--member`."""
+        """Return the name under which the service resolves: its short name, or `name--member`."""
         return service.name if service.short else f"{service.name}--{self.member_name(service.owner)}"
 
     def member_name(self, member: MemberId) -> str:
-        """What a member is or was called, or the beginning of its id while it is unknown."""
+        """Return the name of a current or former member, or a prefix of the id if the member is unknown."""
         info = self.membership.member(member) or self.membership.former_member(member)
         return info.name if info is not None else member.hex()[:10]
 
-    # -- the door -------------------------------------------------------------------------------------------
+    # Entry points.
 
     def start(self, now: Instant) -> list[Effect]:
-        """Begin. To be called once, before any step."""
+        """Start all subsystems and return the initial effects. Call this once, before any `step`."""
         self.own.role = self.membership.role_of(self.identity.node)
         self.newcomers.look(now)
         self.meetings.start(now)
@@ -340,7 +354,11 @@ class Core:
         return self._finish(now)
 
     def step(self, event: Event, now: Instant) -> list[Effect]:
-        """One event in, its effects out."""
+        """Handle one event and return the effects that the runtime must perform, in order.
+
+        Raises:
+            InvariantViolationError: The core has a bug. The error includes a trace of the latest steps.
+        """
         try:
             self._take(event, now)
             effects = self._finish(now)
@@ -363,7 +381,7 @@ class Core:
                     asker(event, now)
 
     def _finish(self, now: Instant) -> list[Effect]:
-        """Hear this node's messages to itself until none is left."""
+        """Deliver this node's messages to itself until none remain, and return all other effects."""
         effects: list[Effect] = []
         loops = 0
         while True:
@@ -373,7 +391,7 @@ class Core:
                 return effects
             for effect in drained:
                 if self.own.disk_full and isinstance(effect, Send) and type(effect.message) in SAID_BY:
-                    continue  # It announces neither of the agents that say this.
+                    continue  # A read-only node advertises neither dispatcher nor executor.
                 if isinstance(effect, Send) and effect.to == self.identity.node:
                     loops += 1
                     if loops > LOOPS_MAX:
@@ -384,16 +402,18 @@ class Core:
                     proof = self.presence.echoes.proof(effect.to, now)
                     effect = replace(effect, proof=proof)
                 effects.append(effect)
-                # What people here are told may concern the whole group.
+                # Node events and API responses may also have to be published as group events.
                 if isinstance(effect, Notify):
                     self.happenings.noticed(effect.notice, now)
                 elif isinstance(effect, Answer):
                     self.happenings.answered(effect.id, effect.result, now)
 
-    # -- who hears ------------------------------------------------------------------------------------------
+    # Dispatch.
 
     def _tell(self, kind: type, *about: Any) -> None:
-        """Call the methods that hear this kind; what one concludes is told before the next one hears."""
+        """Call each handler of `kind`, dispatching the internal events that it returns before the
+        next runs.
+        """
         if kind not in self._hear and issubclass(kind, ONE_HEARS):
             raise InvariantViolation(f"nobody hears {kind.__name__}: {about!r}")
         for method in self._hear.get(kind, ()):
@@ -408,7 +428,7 @@ class Core:
             if not self.admission.accepted(peer):
                 return
             if peer != self.identity.node:
-                # Whatever a peer says proves that it lives.
+                # Any message from a peer shows that the peer is alive.
                 self.presence.heard(peer, proof, now)
                 agent, role = SAID_BY.get(type(message)), self.membership.role_of(peer)
                 if agent is not None and role is not None and not role.lets_carry(agent):
@@ -429,10 +449,10 @@ class Core:
 
     @hears(StopRequested)
     def _stop(self, now: Instant) -> Sequence[Conclusion]:
-        """Goodbye is said last."""
+        """Announce the shutdown to peers, after all other subsystems have handled it."""
         return self.presence.stopping(now)
 
-    # -- requests -------------------------------------------------------------------------------------------
+    # Requests.
 
     def _request(self, request_id: int, request: Request, now: Instant) -> None:
         if self.own.disk_full and request.needs_disk():
@@ -449,7 +469,7 @@ class Core:
             self.outbox.put(Answer(request_id, Refusal(error.code, error.message, error.hint)))
 
     def _wait(self, request_id: int, request: Request, now: Instant) -> None:
-        """Keep the request until writing is allowed."""
+        """Queue the request until this node is allowed to write."""
         if len(self._waiting) >= self.config.requests_pending_max:
             refusal = Refusal("busy", "Too many requests wait for this node to start.", "Try again soon.")
             self.outbox.put(Answer(request_id, refusal))
@@ -471,17 +491,17 @@ class Core:
 
     @hears(BookOpened)
     def _opened(self, now: Instant) -> None:
-        """Carry out what waited for the permission to write."""
+        """Run the requests that were waiting for permission to write."""
         if self.book.writable(TOPIC_CATALOGUE):
             released, self._waiting = self._waiting, {}
             for request_id, request in released.items():
                 self._request(request_id, request, now)
 
-    # -- what this node gives -------------------------------------------------------------------------------
+    # This node's contribution.
 
     @hears(Contribute)
     def _contribute(self, request_id: int, request: Contribute, now: Instant) -> None:
-        """The owner decided anew; takes effect with no other node needed."""
+        """Apply the owner's new contribution, without involving any other node."""
         self.own.given = request.contribution
         self._tell(ContributionChanged, now)
         left = len(self.executor.replicas())
@@ -489,7 +509,7 @@ class Core:
 
     @hears(MembershipChanged)
     def _judge(self, now: Instant) -> list[Conclusion]:
-        """The role of this computer's owner decides what it may carry."""
+        """Update the owner's role, which determines the agents that this node may run."""
         before = self.own.contribution
         self.own.role = self.membership.role_of(self.identity.node)
         return [] if self.own.contribution == before else [ContributionChanged()]
@@ -507,16 +527,20 @@ class Core:
 
 
 class Story:
-    """The last steps of a node, told when a promise is broken (after dask's stories): what happened, and what it asked for."""
+    """A ring buffer of a node's latest events and their effects, for reporting invariant violations.
+
+    Source: Dask's "stories".
+    """
 
     def __init__(self, entries_max: int) -> None:
         self._entries: deque[tuple[float, Event, tuple[Effect, ...]]] = deque(maxlen=entries_max)
 
     def add(self, now: Instant, event: Event, effects: Sequence[Effect]) -> None:
+        """Record one step."""
         self._entries.append((now.boot_s, event, tuple(effects)))
 
     def tell(self) -> str:
-        """The story as text, oldest step first."""
+        """Return the recorded steps as text, oldest first."""
         lines: list[str] = []
         for at_s, event, effects in self._entries:
             lines.append(f"{at_s:.3f} {event!r}")
@@ -525,7 +549,10 @@ class Story:
 
 
 def with_topics(book: RecordBook, config: Config) -> RecordBook:
-    """The book, with all topics of a group registered: sessions bring them in this order, who belongs and what exists first."""
+    """Register all topics of a group in the record set, and return it.
+
+    Anti-entropy syncs topics in this order, so membership and the catalog arrive first.
+    """
     quotas = config.quotas
     membership = Quota(numbers_max=quotas.membership_records, earliest_logs=True)
     book.register(TOPIC_MEMBERSHIP, check_record, quota=membership)

@@ -1,7 +1,10 @@
-"""`python -m colla.environments static|process|wasm|container --runtime DIR [--isolation auto|bubblewrap|landlock|none]`.
+"""Command-line entry point of the built-in execution environments.
 
-Starts one environment program in a runtime folder, prints its handshake and serves until it is ended.
-`python -m colla.environments openapi` prints the OpenAPI document.
+    python -m colla.environments static|process|wasm|container --runtime DIR [--isolation MODE]
+    python -m colla.environments openapi
+
+The first form starts an environment server in a runtime directory, prints its handshake, and serves until it
+is terminated. The second form prints the OpenAPI document of the environment protocol.
 """
 
 from __future__ import annotations
@@ -23,16 +26,20 @@ from colla.environments.static import StaticDriver
 from colla.model.errors import install_hint
 
 EXIT_TAKEN: Final = 75
-"""Another program lives in the folder (EX_TEMPFAIL)."""
+"""The exit code when another server already uses the runtime directory (EX_TEMPFAIL)."""
 
 
 def make_driver(kind: str, instance: str, folder: RuntimeFolder, isolation: str) -> Driver:
-    """The driver of a kind. Raises `EnvironmentFault` when it cannot work here."""
+    """Create the driver for an environment kind: `static`, `process`, `wasm` or `container`.
+
+    Raises:
+        EnvironmentCallError: The environment cannot work on this node.
+    """
     if kind == "static":
         return StaticDriver(instance)
     if kind == "process":
         return ProcessDriver(instance, folder, isolation)
-    # What the others need are extras of the package, imported only where the kind is wanted.
+    # These drivers need optional dependencies, so they are imported only on demand.
     try:
         if kind == "wasm":
             from colla.environments.wasm import WasmDriver
@@ -48,10 +55,10 @@ def make_driver(kind: str, instance: str, folder: RuntimeFolder, isolation: str)
 
 
 async def run(kind: str, runtime: Path, isolation: str) -> int:
-    """Serve; the program's exit code."""
+    """Run the environment server until it is terminated, and return the process's exit code."""
     folder = RuntimeFolder(runtime)
     if program.take_lock(folder) is None:
-        print(f"another environment program runs in {runtime}", file=sys.stderr)
+        print(f"Another environment server is already running in {runtime}.", file=sys.stderr)
         return EXIT_TAKEN
     instance = secrets.token_hex(8)
     await program.serve(make_driver(kind, instance, folder, isolation), folder)
@@ -59,19 +66,19 @@ async def run(kind: str, runtime: Path, isolation: str) -> int:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command; returns its exit code."""
+    """Parse the command line, run the environment server, and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m colla.environments", description="An execution environment."
+        prog="python -m colla.environments", description="Run an execution environment server."
     )
     parser.add_argument("kind", choices=["static", "process", "wasm", "container", "openapi"])
-    parser.add_argument("--runtime", type=Path, help="folder for its socket and its replicas")
+    parser.add_argument("--runtime", type=Path, help="directory for the server's socket and the state of its replicas")
     parser.add_argument("--isolation", choices=["auto", "bubblewrap", "landlock", "none"], default="auto")
     options = parser.parse_args(arguments)
     if options.kind == "openapi":
         sys.stdout.write(Path(__file__).with_name("openapi.json").read_text("utf-8"))
         return 0
     if options.runtime is None:
-        parser.error("--runtime is needed")
+        parser.error("--runtime is required")
     if options.kind == "process" and arguments is None:
         enter_user_scope()
     try:

@@ -1,8 +1,9 @@
-"""The container environment: images that arrive as objects, run by the computer's Podman, or one at a time by Docker.
+"""The container environment: runs images from the object store with Podman, or single images with Docker.
 
-A replica is a household (`household/`): containers with a writable root and the usual capabilities, inside a user namespace, in a
-network that leads nowhere. It is a process of the process environment that runs `household/container_runner.py`, so that listener, log and
-recovery are the same as for any program; the containers themselves are found by their label whatever happened to that process.
+A replica is a pod (see `pod`). Its containers have a writable root and the usual capabilities, inside a user
+namespace and an isolated network. The pod runner is itself a replica of the process environment, so the
+listener, log and recovery work as for any program. Containers carry a label, so they can be found whatever
+happens to the runner.
 """
 
 from __future__ import annotations
@@ -78,29 +79,28 @@ from colla.model.service import OUTGOING_USE, PROGRAMS_MAX, LimitName, Limits
 
 RETRY_S: Final = 0.05
 COMMANDS_MAX: Final = 4
-"""At the same time in one container, besides the one that checks its health."""
+"""The most concurrent exec commands per replica, not counting the health check."""
 REMOVE_AGAIN_S: Final = 0.5
 REMOVE_FOR_S: Final = 60.0
-"""An engine that is away is waited for so long before a replica is given up with what may be left of it."""
+"""How long removal is retried while the engine is unavailable, before leftover containers are abandoned."""
 CHECK_PAUSE_S: Final = 2.0
-"""Between two checks at least: each makes the engine start programs, of which Podman leaves two waiting for five minutes."""
+"""The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
 SECRETS_KEPT: Final = (
-    "the container engine keeps the variables of a container, secrets too, in files of its own while the container exists,"
-    " and in its database perhaps for longer"
+    "the container engine stores a container's environment variables, including secrets, in its own files while the container exists, and possibly longer in its database"
 )
-"""Its API has no other way to give a program of any image variables."""
+"""The engine's API offers no other way to pass variables to an arbitrary image."""
 FOLLOWER_S: Final = 20.0
-"""A start is answered when its follower listens, or after so long."""
+"""The longest time that a start waits for the capture sidecar to listen."""
 CLEARING_S: Final = 30.0
-"""What a runner gets to end in, once its containers are killed."""
+"""How long the pod runner may take to exit after its containers are killed."""
 RUNNER_LIMITS: Final = Limits(0, 1 << 30, 0)
-"""Of the runner and the follower, which reads what strangers wrote."""
+"""The resource limits of the pod runner and the capture sidecar, which reads untrusted data."""
 OPEN_FILES: Final = 262_144
-"""Of the runner, and so the most that a container's `ulimits` can ask for: search engines do not start with few."""
+"""The runner's open file limit, which caps the containers' `ulimits`. Search engines need a high one."""
 
 
 class ContainerReplica:
-    """The containers of one replica, and the process that speaks for them."""
+    """A running replica of the container environment: its containers and their pod runner process."""
 
     def __init__(
         self,
@@ -113,14 +113,14 @@ class ContainerReplica:
         self.handle = inner.handle
         bounds = spec.specification.limits.bounds
         if len(spec.specification.programs) > 1:
-            bounds.pop("cpus", None)  # It holds for each of them, not for their sum.
+            bounds.pop("cpus", None)  # The CPU limit applies to each container, not to their sum.
         self.limits_enforced = tuple(name for name in limits if name in bounds)
         self._inner = inner
         self._spec = spec
         self._place = place
         self._engine = engine
         self._commands = 0
-        """How many run now because somebody asked for them."""
+        """The number of exec commands that are running."""
         self._checked_s = -CHECK_PAUSE_S
 
     async def until_laid(self) -> None:
@@ -128,7 +128,7 @@ class ContainerReplica:
             await asyncio.sleep(RETRY_S)
 
     async def until_listening(self) -> None:
-        """And until all of its containers are healthy, or have done what they are for."""
+        """Wait until the pod listens and all its containers are healthy or have completed."""
         while not read_report(self._place.path).ready:  # noqa: ASYNC110 - another process writes it
             await asyncio.sleep(RETRY_S)
 
@@ -139,7 +139,7 @@ class ContainerReplica:
         return exit if told is None or exit.reason == "stopped" else told
 
     async def _remove(self) -> None:
-        """An engine that is away for a while, as for an update, removes it when it is back; meanwhile it has not ended."""
+        """Remove the containers, retrying while the engine is unavailable (for example, during an update)."""
         until_s = time.monotonic() + REMOVE_FOR_S
         while True:
             try:
@@ -147,7 +147,7 @@ class ContainerReplica:
                 return
             except EnvironmentFault as error:
                 if time.monotonic() > until_s:
-                    complain(f"cannot remove the container of {self._spec.replica}: {error.message}")
+                    complain(f"cannot remove the containers of replica {self._spec.replica}: {error.message}")
                     return
             await asyncio.sleep(REMOVE_AGAIN_S)
 
@@ -155,7 +155,9 @@ class ContainerReplica:
         await self._inner.signal(signal)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """The grace is the containers': their runner stays until the last of what they wrote is sent."""
+        """Stop the pod. The grace period applies to the containers; the runner stays to send the
+        final batch.
+        """
         more_s = CLEARING_S + (LAST_BATCH_S_MAX if self._spec.kept else 0.0)
         stopping = asyncio.create_task(self._inner.stop(signal, grace_s + more_s))
         await asyncio.wait([stopping], timeout=grace_s)
@@ -167,9 +169,9 @@ class ContainerReplica:
         await self._remove()
 
     async def exec(self, request: ExecRequest) -> AsyncIterator[ExecOutput]:
-        """Inside the container, by the engine."""
+        """Run a command inside a container through the engine, and yield its output and exit code."""
         if self._commands >= COMMANDS_MAX:
-            raise fault("exec_failed", f"{COMMANDS_MAX} commands run in it already.", retryable=True)
+            raise fault("exec_failed", f"The replica is already running {COMMANDS_MAX} commands. Try again when one has finished.", retryable=True)
         container = self._container(request.program)
         self._commands += 1
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
@@ -187,11 +189,13 @@ class ContainerReplica:
     def _container(self, program: str = "") -> str:
         names = [one.name for one in self._spec.specification.programs] or [first_program(self._spec)]
         if program and program not in names:
-            raise fault("exec_failed", f"It has no container {program}, but {', '.join(names)}.")
+            raise fault("exec_failed", f"The replica has no container named {program}. Its containers are: {', '.join(names)}.")
         return container_name(self._spec.replica, program or first_program(self._spec))
 
     async def check_problem(self) -> str:
-        """What the runner found of a household; the service's own command runs inside the container, now."""
+        """Return why the pod is unhealthy, or "". A service-level check command is run in the
+        container now.
+        """
         check = self._spec.specification.health
         if not check.command:
             return read_report(self._place.path).problem
@@ -199,7 +203,7 @@ class ContainerReplica:
         try:
             return (await check_by_command(self._engine, self._container(), check))[0]
         except EnvironmentFault as error:
-            return f"the command that checks it could not be run: {error.message}"
+            return f"the health check command could not be run: {error.message}"
         finally:
             self._checked_s = time.monotonic()
 
@@ -210,7 +214,7 @@ class ContainerReplica:
         pids = members(first.pid for first in read_report(self._place.path).firsts.values() if first.lives())
         seconds, memory_bytes = 0.0, 0
         for pid in pids:
-            with suppress(psutil.Error):  # It has ended.
+            with suppress(psutil.Error):  # The process has exited.
                 process = psutil.Process(pid)
                 seconds += sum(process.cpu_times()[:4])
                 memory_bytes += process.memory_full_info().pss
@@ -220,9 +224,9 @@ class ContainerReplica:
 
 
 def _clear(engine: Engine, place: Place) -> None:
-    """Remove what the runner has left. Raises `EnvironmentFault`."""
+    """Kill and remove the containers that the pod runner left behind. Raises `EnvironmentCallError`."""
     report = read_report(place.path)
-    shutil.rmtree(in_memory(place.path.name), ignore_errors=True)  # Whoever came first has done so.
+    shutil.rmtree(in_memory(place.path.name), ignore_errors=True)  # The directory may already be gone.
     if report.cleared:
         return
     for first in report.firsts.values():
@@ -234,7 +238,12 @@ def _clear(engine: Engine, place: Place) -> None:
 
 
 def ways_of(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
-    """For each way out the line that it begins with, and the variables that tell of it, with {} for its port."""
+    """Return the replica's routes to other services and to the egress proxy.
+
+    Returns:
+        For each route, the line that opens a connection to the node, and the environment variables that
+        announce the route, with `{}` in place of its port.
+    """
     if spec.group is None or not spec.group.ways:
         return []
     ways = [
@@ -249,12 +258,12 @@ def ways_of(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
 
 
 class ContainerDriver:
-    """Runs containers; see `Driver`."""
+    """The `EnvironmentDriver` that runs containers with Podman or Docker."""
 
     def __init__(self, instance: str, folder: RuntimeFolder) -> None:
-        """Raises `EnvironmentFault` where there is no engine."""
+        """Find the container engine. Raises `EnvironmentCallError` if there is none."""
         if sys.platform != "linux":
-            raise fault("not_supported", "The container environment runs on Linux only so far.")
+            raise fault("not_supported", "The container environment is supported only on Linux.")
         self._processes = ProcessDriver(instance, folder, "none", OPEN_FILES)
         self._folder = folder
         self._engine = find_engine(folder)
@@ -269,7 +278,7 @@ class ContainerDriver:
                     "command": {
                         "type": "array",
                         "items": {"type": "string"},
-                        "description": "instead of the image's",
+                        "description": "overrides the image's command",
                     },
                     "env": {"type": "object", "additionalProperties": {"type": "string"}},
                 },
@@ -285,13 +294,16 @@ class ContainerDriver:
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         if spec.specification.programs and not self._abilities.is_podman:
-            text = "Docker cannot give the containers of a Compose file a user namespace of their own."
-            raise fault("not_supported", text, "Install Podman beside it.")
+            text = "Compose apps cannot run on Docker, which cannot give their containers a private user namespace."
+            raise fault("not_supported", text, "Install Podman on this node.")
         for program, _ in programs_of(spec):
             check_words((*(program.entrypoint or ()), *program.command), program.env)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Give the images to the engine: the folder is one, or has some near its top."""
+        """Load the artifact's images into the engine.
+
+        The artifact is an image, or has images near its root.
+        """
         root = check_artifact(artifact)
         found = (path.parent for depth in range(3) for path in root.glob("*/" * depth + MANIFEST))
         folders = [folder for folder in found if (folder / "blobs").is_dir() and folder.resolve() == folder]
@@ -301,7 +313,7 @@ class ContainerDriver:
             yield progress
 
     async def _load(self, image: Image) -> None:
-        # One at a time: two of the same image would fill the disk twice.
+        # Load one image at a time, because two loads of the same image would use twice the disk space.
         async with self._loading:
             await asyncio.to_thread(self._engine.load, image, self._folder.path)
 
@@ -325,7 +337,7 @@ class ContainerDriver:
             written_bytes_max=WRITTEN_BYTES_MAX,
             way_lines=tuple(line for line, _ in ways),
         )
-        # In a file, since it may be longer than a variable can be; in memory, since it has secrets.
+        # The plan may be too long for a variable and contains secrets, so it goes in a file in memory.
         path = private_folder(in_memory(spec.replica)) / "plan.json"
         try:
             path.write_bytes(msgspec.json.encode(plan))
@@ -334,7 +346,7 @@ class ContainerDriver:
                 spec, "colla.environments.household.container_runner", {CONFIG_VARIABLE: str(path)}, limits
             )
             runner = await self._processes.launch(inner, place)
-            with suppress(TimeoutError):  # Then the node asks again, or hears how the runner ended.
+            with suppress(TimeoutError):  # The node retries, or learns how the runner exited.
                 async with asyncio.timeout(FOLLOWER_S):
                     while spec.kept and not place.follower.exists():  # noqa: ASYNC110 - another process makes it
                         await asyncio.sleep(RETRY_S)
@@ -355,10 +367,13 @@ class ContainerDriver:
         try:
             await asyncio.to_thread(_clear, self._engine, place)
         except EnvironmentFault as error:
-            complain(f"cannot remove the container of {place.path.name}: {error.message}")
+            complain(f"cannot remove the containers of replica {place.path.name}: {error.message}")
 
     async def close(self) -> None:
-        """The process that served the engine's API for us ends too; an engine of the owner's goes on."""
+        """Stop the Podman API service that this driver started, if any.
+
+        The owner's own engine keeps running.
+        """
         await asyncio.to_thread(end_service, self._folder)
 
     def logs(self, place: Place, after: int) -> list[LogLine]:

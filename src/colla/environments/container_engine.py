@@ -1,13 +1,14 @@
-"""The container engine of this computer, Podman or Docker, behind one small interface (the Docker Engine API, and Podman's own).
+"""A small client for this node's container engine: the Docker Engine API plus Podman's extensions.
 
-Where only Podman's program is installed, it is asked to serve its API for us, in a process that outlives this program as
-containers do. Nothing is pulled: images come as objects of the group.
+If Podman is installed but serves no API, this module starts `podman system service` in a process that
+outlives the environment server, as containers do. Images are never pulled; they come from the group's object
+store.
 
-Commands inside a running container (what checks its health, and `colla exec`) are run by the engine's own exec, which makes them processes
-of the container: its files, variables, user, limits and network, none of this computer's. Invariant: nothing of a command is ever run
-beside the container; where the engine refuses, the command fails. The API has no call that ends a command, so that its session is killed
-from outside, once it is known to be one of the container's processes. The output comes over a connection of our own to the engine (POST
-/exec/{id}/start: frames of a byte that names the stream, three zero bytes, and a length).
+Health checks and `colla exec` use the engine's exec API, so a command has the container's files, variables,
+user, limits and network. Invariant: a command never runs outside the container; if the engine rejects it, it
+fails. The API cannot terminate a command, so its session is killed from outside, after verifying that the
+processes belong to the container. Output arrives on a dedicated connection (`POST /exec/{id}/start`) in
+frames of one stream byte, three zero bytes and a length.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ from colla.http_head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
 
 LIBPOD: Final = "/v4.0.0/libpod"
-"""Where Podman has what Docker's API lacks."""
+"""The path prefix of Podman's own API."""
 LABEL: Final = "org.colla.replica"
 API_TIMEOUT_S: Final = 600
 SERVICE_START_S: Final = 30.0
 SOCKET_NAME: Final = "podman.sock"
 SERVICE_NAME: Final = "podman.json"
-"""In the runtime folder: which process serves the API for us."""
+"""The file in the runtime directory that identifies the Podman API process."""
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm"}
 PODMAN_INIT: Final = "catatonit"
 PODMAN_FOLDERS: Final = tuple(
@@ -58,7 +59,7 @@ PODMAN_FOLDERS: Final = tuple(
         "/usr/local/lib/podman",
     )
 )
-"""Where Podman looks for programs of its own besides PATH."""
+"""The directories besides PATH in which Podman looks for its helper programs."""
 _LIMITS: Final[dict[LimitName, str]] = {
     "memory_bytes": "MemoryLimit",
     "cpus": "CpuCfsQuota",
@@ -67,29 +68,38 @@ _LIMITS: Final[dict[LimitName, str]] = {
 
 
 def container_name(replica: str, program: str) -> str:
-    """What the engine calls one of the replica's containers."""
+    """Return the engine's name for the container called `program` in a replica."""
     return f"colla-{replica}-{program}"
 
 
 class Abilities(msgspec.Struct, frozen=True):
-    """What an engine is and can."""
+    """The features that this node's container engine supports."""
 
     is_podman: bool
     has_init: bool
     limits: tuple[LimitName, ...]
-    """What the computer's control groups let it enforce."""
+    """The resource limits that the engine can enforce with this node's cgroups."""
     system_calls: str = ""
-    """The file with Podman's filter of system calls."""
+    """The path of Podman's seccomp profile."""
 
 
 class Engine:
-    """The engine at a Unix socket. Every call blocks, and raises `EnvironmentFault` where it is gone, unless it says otherwise."""
+    """A blocking client for a Podman or Docker engine on a Unix socket.
+
+    Methods raise `EnvironmentCallError` if the engine is unreachable or rejects the call.
+    """
 
     def __init__(self, url: str) -> None:
         self.url = url
 
     def call(self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None) -> Any:
-        """The answer: JSON, or else text. The fault's code is `engine_lacks` for what it has not, `engine_refused`, or `engine_failed`."""
+        """Send an API request with a JSON or tar body, and return the decoded JSON response, or else its
+        text.
+
+        Raises:
+            EnvironmentCallError: `engine_lacks` for status 404, `engine_refused` for other error statuses, or
+                `engine_failed` if the engine is unreachable.
+        """
         kind = "application/x-tar" if archive else "application/json"
         content = archive or (None if body is None else msgspec.json.encode(body))
         try:
@@ -104,24 +114,24 @@ class Engine:
             raise fault("engine_failed", f"The container engine failed: {error}.", retryable=True) from error
         if answer.status >= 400:
             code = "engine_lacks" if answer.status == 404 else "engine_refused"
-            raise fault(code, f"The container engine refused: {_refusal(data)}.")
+            raise fault(code, f"The container engine rejected the request: {_refusal(data)}.")
         try:
             return msgspec.json.decode(data)
         except msgspec.DecodeError:
             return data.decode(errors="replace").strip()
 
     def abilities(self) -> Abilities:
-        """Asked anew, which takes Podman a while."""
+        """Query the engine for its capabilities. The result is not cached, and Podman is slow to respond."""
         try:
             host = self.call("GET", f"{LIBPOD}/info")["host"]
         except EnvironmentFault as error:
             if error.retryable:
                 raise
-            about = self.call("GET", "/info")  # Docker does not know that call.
+            about = self.call("GET", "/info")  # Docker does not have Podman's endpoint.
             return Abilities(
                 False, has_init(about, False), tuple(name for name, key in _LIMITS.items() if about.get(key))
             )
-        # Without root it has only the control groups that systemd hands to the user.
+        # Rootless Podman has only the cgroups that systemd delegates to the user.
         usable = os.getuid() == 0 or host["cgroupManager"] == "systemd"
         limits = tuple(
             name for name in _LIMITS if usable and CONTROLLERS[name] in (host["cgroupControllers"] or ())
@@ -129,7 +139,7 @@ class Engine:
         return Abilities(True, has_init(host, True), limits, host["security"]["seccompProfilePath"])
 
     def find(self, path: str) -> Any:
-        """What it says of that; None where it has no such thing."""
+        """Return the response to `GET path`, or None if the engine responds with 404."""
         try:
             return self.call("GET", path)
         except EnvironmentFault as error:
@@ -138,10 +148,10 @@ class Engine:
             return None
 
     def load(self, image: Image, scratch: Path) -> None:
-        """Give the image to the engine unless it has it."""
+        """Load an image into the engine unless it is already there. The archive is built in `scratch`."""
         wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
         if image.architecture and image.architecture != wanted:
-            text = f"The image is for {image.architecture}, and this computer is {wanted}."
+            text = f"The image is built for {image.architecture}, but this node is {wanted}."
             raise fault("image_other_architecture", text, "Build it for this architecture too.")
         if self.find(f"/images/{image.id}/json"):
             return
@@ -157,7 +167,7 @@ class Engine:
                 raise fault("image_not_loaded", f"The image cannot be loaded. {error.message}") from error
 
     def containers(self, replica: str) -> list[str]:
-        """The names of the replica's containers, running or not."""
+        """Return the names of the replica's containers, including stopped ones."""
         wanted = quote(msgspec.json.encode({"label": [f"{LABEL}={replica}"]}))
         return [
             one["Names"][0].lstrip("/")
@@ -165,7 +175,7 @@ class Engine:
         ]
 
     def remove(self, container: str) -> None:
-        """Kill and forget it. Who comes second finds that it is gone, or going."""
+        """Kill and remove a container. It is not an error if it is already gone or being removed."""
         try:
             self.call("DELETE", f"/containers/{container}?force=true&v=true")
         except EnvironmentFault as error:
@@ -175,21 +185,21 @@ class Engine:
                 raise
 
     def create_command(self, container: str, command: tuple[str, ...]) -> str:
-        """What the engine calls a command in the container that can be started now."""
+        """Create an exec session for a command in a container, without starting it, and return its ID."""
         wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
         try:
             return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
         except EnvironmentFault as error:
             raise fault(
-                "exec_failed", f"The container takes no commands. {error.message}", retryable=True
+                "exec_failed", f"The container does not accept commands. {error.message}", retryable=True
             ) from error
 
     def find_command(self, number: str) -> Found:
-        """How it is with that command; one that the engine does not know has ended."""
+        """Return the state of an exec session. A session that the engine does not know counts as killed."""
         return found_of(self.find(f"/exec/{number}/json") or {"ExitCode": KILLED})
 
     def first_process(self, container: str) -> int:
-        """Of the container, on this computer; 0 where it does not run."""
+        """Return the host pid of a container's init process, or 0 if the container is not running."""
         about = self.find(f"/containers/{container}/json")
         return int(about["State"]["Pid"]) if about else 0
 
@@ -197,13 +207,14 @@ class Engine:
 def _refusal(data: bytes) -> str:
     said = re.search(rb'"message":\s*("(?:[^"\\]|\\.)*")', data)
     text = msgspec.json.decode(said[1]) if said else data.decode(errors="replace")
-    return " ".join(text.split())[-500:].rstrip(".") or "it does not say why"
+    return " ".join(text.split())[-500:].rstrip(".") or "no reason given"
 
 
 def find_engine(runtime: RuntimeFolder) -> Engine:
-    """The engine of whoever runs this program: `DOCKER_HOST`, a running Podman, Podman's own program, or Docker.
+    """Find the current user's engine: `DOCKER_HOST`, a running Podman, a newly started Podman, or Docker.
 
-    Raises `EnvironmentFault` that says what to install.
+    Raises:
+        EnvironmentCallError: `no_engine` if none is usable.
     """
     tried: list[str] = []
     for url in _known_urls(runtime):
@@ -216,7 +227,7 @@ def find_engine(runtime: RuntimeFolder) -> Engine:
     if shutil.which("podman"):
         return Engine(_serve_podman(runtime))
     what = f" ({'; '.join(tried)})" if tried else ""
-    raise fault("no_engine", f"There is no container engine here{what}.", "Install Podman.")
+    raise fault("no_engine", f"No container engine was found on this node{what}.", "Install Podman.")
 
 
 def _known_urls(runtime: RuntimeFolder) -> list[str]:
@@ -230,8 +241,8 @@ def _known_urls(runtime: RuntimeFolder) -> list[str]:
 
 
 def _serve_podman(runtime: RuntimeFolder) -> str:
-    """Start Podman's API in a session of its own; containers and whoever watches them need it when we are gone."""
-    # Among the sockets, since the runtime folder itself may be deeper than a socket's path can be long.
+    """Start Podman's API service in its own session, so that it outlives this process. Return its URL."""
+    # Use the socket directory, since the runtime directory's path may be too long for a socket.
     path, log_path = runtime.sockets / SOCKET_NAME, runtime.path / "podman.log"
     path.unlink(missing_ok=True)
     url = f"unix://{path}"
@@ -248,28 +259,28 @@ def _serve_podman(runtime: RuntimeFolder) -> str:
     deadline = time.monotonic() + SERVICE_START_S
     while time.monotonic() < deadline and process.poll() is None:
         if path.exists():
-            with suppress(EnvironmentFault):  # It does not answer yet.
+            with suppress(EnvironmentFault):  # The service is not responding yet.
                 Engine(url).call("GET", "/_ping")
                 return url
         time.sleep(0.05)
     process.kill()
     process.wait()
     said = log_path.read_text(errors="replace").strip().splitlines()
-    raise fault("no_engine", f"Podman does not serve its API: {said[-1] if said else 'it said nothing'}.")
+    raise fault("no_engine", f"Podman's API service did not start: {said[-1] if said else 'it printed no error'}.")
 
 
 def end_service(runtime: RuntimeFolder) -> None:
-    """End the process that serves Podman's API for this runtime folder, if there is one: nobody needs it any more."""
+    """Kill the Podman API service that was started for this runtime directory, if there is one."""
     note = runtime.path / SERVICE_NAME
     with suppress(OSError, msgspec.DecodeError):
-        # Killed: when it is asked to end, it first waits for connections that others keep open.
+        # Use SIGKILL, because on SIGTERM the service waits for connections that others keep open.
         kill_tree(msgspec.json.decode(note.read_bytes(), type=Identity))
     note.unlink(missing_ok=True)
     (runtime.sockets / SOCKET_NAME).unlink(missing_ok=True)
 
 
 def has_init(about: dict[str, Any], is_podman: bool) -> bool:
-    """Whether the engine can put a first process before a program; one that has none refuses a container that asks for it."""
+    """Return whether the engine has an init binary. Without one, it rejects containers that request it."""
     if not is_podman:
         return bool(about.get("InitBinary"))
     return shutil.which(PODMAN_INIT) is not None or any(
@@ -288,31 +299,34 @@ REFUSAL_BYTES_MAX: Final = 4 << 10
 LAST_WORDS_BYTES_MAX: Final = 300
 FRAME_HEAD_BYTES: Final = 8
 CODE_WAIT_S: Final = 10.0
-"""How long the engine may take to know the code of a command that has ended."""
+"""How long the engine may take to report the exit code of a finished command."""
 CODE_POLL_S: Final = 0.02
 KILLED: Final = -int(signal.SIGKILL)
 NOT_FOUND: Final = 127
-"""The code of a command that there is not, as shells have it."""
+"""The exit code for a command that does not exist, as in shells."""
 SIGNALS: Final = range(129, 128 + 65)
-"""Codes by which engines and shells tell of a signal."""
+"""The exit codes with which engines and shells report death by a signal."""
 _MISSING = re.compile(r"executable file not found|no such file or directory", re.IGNORECASE)
 
 
 class Found(NamedTuple):
-    """What the engine says of a command."""
+    """The state of a command in a container, as the engine reports it."""
 
     running: bool
     code: int | None
     pid: int
-    """On this computer; 0 where it does not run, or not yet."""
+    """The command's host pid, or 0 if it is not running."""
 
 
 async def run_command(
     engine: Engine, container: str, command: tuple[str, ...], timeout_s: float
 ) -> AsyncGenerator[bytes | int, None]:
-    """What it writes, stdout and stderr as they come, and last its code (below 0: a signal). Closing the iterator ends it.
+    """Run a command in a container, and yield chunks of stdout and stderr, then its exit code.
 
-    After `timeout_s` it is killed. Raises `EnvironmentFault` where it cannot be run.
+    A negative code is a signal. The command is killed after `timeout_s` or when the iterator is closed.
+
+    Raises:
+        EnvironmentCallError: The command could not be run.
     """
     until_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
     while True:
@@ -322,7 +336,7 @@ async def run_command(
                     yield piece
             return
         except EnvironmentFault as error:
-            # Nothing can be started in the moment in which a cut is taken.
+            # Nothing can be started while the container is frozen for change capture, so retry.
             if "paused" not in error.message or time.monotonic() > until_s:
                 raise
 
@@ -351,7 +365,10 @@ async def _run_once(
 
 
 async def _output(url: str, number: str, until_s: float) -> AsyncGenerator[bytes | int, None]:
-    """Until its end, and a code where it could not even begin. Raises `TimeoutError` when the time (monotonic) is over, `EnvironmentFault`."""
+    """Start an exec session and yield its output, followed by an exit code only if it could not start.
+
+    Raises `TimeoutError` at the monotonic deadline, and `EnvironmentCallError` for engine errors.
+    """
     try:
         async with _timeout(until_s):
             reader, writer = await open_stream(url, f"/exec/{number}/start", b'{"Detach":false,"Tty":false}')
@@ -378,7 +395,11 @@ def _timeout(until_s: float) -> asyncio.Timeout:
 async def open_stream(
     url: str, path: str, body: bytes = b""
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A call whose answer is what a program writes. Raises `EnvironmentFault`."""
+    """POST to an attach or exec endpoint, and return the upgraded connection that carries the output.
+
+    Raises:
+        EnvironmentCallError: The engine is unreachable or rejected the request.
+    """
     headers = {
         "Host": "engine",
         "Content-Type": "application/json",
@@ -402,8 +423,11 @@ async def open_stream(
 async def pieces(
     reader: asyncio.StreamReader, framed: bool = True
 ) -> AsyncGenerator[tuple[int, bytes], None]:
-    """What comes in such a stream, each piece with 1 for stdout or 2 for stderr. That of a terminal has no frames."""
-    with suppress(asyncio.IncompleteReadError, ConnectionError):  # So it ends.
+    """Yield `(stream, data)` from an engine's output stream, where stream 1 is stdout and 2 is stderr.
+
+    Pass `multiplexed=False` for a container with a terminal, whose output has no frames.
+    """
+    with suppress(asyncio.IncompleteReadError, ConnectionError):  # This is how the stream ends.
         while True:
             stream, left = 1, PIECE_BYTES_MAX
             if framed:
@@ -418,7 +442,13 @@ async def pieces(
 
 
 async def check_by_command(engine: Engine, container: str, check: HealthCheck) -> tuple[str, str]:
-    """What is wrong by the command of the check, or nothing; and its last line. Raises `EnvironmentFault` where it cannot be run."""
+    """Run a health check command in a container.
+
+    Returns:
+        Why the check failed ("" if it passed), and the last line of its output.
+    Raises:
+        EnvironmentCallError: The command could not be run.
+    """
     began_s, code, said = time.monotonic(), 0, b""
     async with aclosing(run_command(engine, container, check.command, check.timeout_s)) as running:
         async for piece in running:
@@ -428,23 +458,23 @@ async def check_by_command(engine: Engine, container: str, check: HealthCheck) -
                 said = (said + piece)[-LAST_WORDS_BYTES_MAX:]
     last = said.decode(errors="replace").strip().rpartition("\n")[2]
     if code == KILLED and time.monotonic() - began_s >= check.timeout_s:
-        return f"the command that checks it took longer than {check.timeout_s:g} s", last
-    return f"the command that checks it ended with {code}" if code else "", last
+        return f"the health check command took longer than {check.timeout_s:g} s", last
+    return f"the health check command exited with code {code}" if code else "", last
 
 
 async def _code(engine: Engine, number: str) -> int:
-    """Of a command whose output has ended. Raises `EnvironmentFault`."""
+    """Return the exit code of a command whose output has ended. Raises `EnvironmentCallError`."""
     until_s = time.monotonic() + CODE_WAIT_S
     while time.monotonic() < until_s:
         found = await asyncio.to_thread(engine.find_command, number)
         if not found.running and found.code is not None:
             return 128 - found.code if found.code in SIGNALS else found.code
         await asyncio.sleep(CODE_POLL_S)
-    raise _failed("the engine does not say how it ended")
+    raise _failed("the engine did not report its exit code")
 
 
 async def _end(engine: Engine, container: str, number: str) -> None:
-    """Kill what runs of it. Where the container is gone, so is the command."""
+    """Kill an exec session's processes. If the container is gone, so are they."""
     until_s = time.monotonic() + CODE_WAIT_S
     while time.monotonic() < until_s:
         found = await asyncio.to_thread(engine.find_command, number)
@@ -456,7 +486,7 @@ async def _end(engine: Engine, container: str, number: str) -> None:
 
 
 def _kill_session(leader: int, first: int) -> None:
-    """Kill the session of this process, and nothing that is not in the container whose first process that is."""
+    """Kill the processes of a session, but only those in the PID namespace of the container's init."""
     container = _process_namespace(first)
     if not container or container == _process_namespace(os.getpid()):
         return
@@ -470,7 +500,7 @@ def _kill_session(leader: int, first: int) -> None:
 
 
 def _process_namespace(pid: int) -> str:
-    """Which one it is in; empty where that cannot be told."""
+    """Return the identifier of a process's PID namespace, or "" if it cannot be read."""
     try:
         return str(Path(f"/proc/{pid}/ns/pid").readlink())
     except OSError:
@@ -482,7 +512,7 @@ def _failed(why: str) -> Exception:
 
 
 def found_of(said: dict[str, Any]) -> Found:
-    """What matters of the engine's answer about a command."""
+    """Convert the engine's response to `GET /exec/{id}/json` into an `ExecState`."""
     code = said.get("ExitCode")
     return Found(
         bool(said.get("Running")), code if isinstance(code, int) else None, int(said.get("Pid") or 0)

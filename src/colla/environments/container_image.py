@@ -1,12 +1,13 @@
-"""Container images as folders: what `colla deploy` makes of an archive, and what an engine is given of it.
+"""Container images stored as directories: reading them, validating them, and archiving them for an engine.
 
-A folder holds `manifest.json` (as `docker save` writes it), the image's configuration and its layers as files named by
-their SHA-256, so that images that share layers share their chunks. Invariant: what reaches the engine names nothing (no tag of the
-owner's own images can be taken over), and every file is what its name says.
+An image directory holds `manifest.json` (in the format of `docker save`), the image configuration and the
+layers. Files are named by their SHA-256, so images that share layers share chunks. Invariant: the archive
+that reaches the engine has no tags, so it cannot take over one of the owner's images, and every file matches
+its digest.
 
-An engine unpacks as its own user, on the owner's disk, whatever a layer says: a compressed layer may hold a thousand times
-what travelled, and a sparse file of one line any number of zeros. So the headers of each layer are walked first (POSIX
-ustar and pax, IEEE 1003.1) and added up. Nothing is written, and nothing longer than one extended header is kept in memory.
+An engine unpacks layers onto the owner's disk without limits. A compressed layer can expand a thousandfold,
+and a sparse file to any size. Each layer's tar headers are therefore summed first (POSIX ustar and pax, IEEE
+1003.1). This writes nothing and holds at most one extended header in memory.
 """
 
 from __future__ import annotations
@@ -34,25 +35,25 @@ MANIFEST_BYTES_MAX: Final = 1 << 20
 CONFIG_BYTES_MAX: Final = 1 << 20
 LAYERS_MAX: Final = 128
 UNPACKED_BYTES_MAX: Final = 16 << 30
-"""Of all layers of an image together, in the engine's storage."""
+"""The maximum unpacked size of all layers of an image together."""
 ENTRIES_MAX: Final = 1_000_000
-"""Files of an image; each takes an inode of the disk."""
+"""The maximum number of files in an image, each of which takes an inode."""
 VOLUMES_MAX: Final = 16
 _BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 _VOLUME = re.compile(r"(/\.?[\w@+-][\w .@+-]{0,127}){1,16}/?")
-"""No part that climbs, nor what separates options of mounts."""
+"""Allows no `..` and no characters that separate mount options."""
 PORT_DEFAULT: Final = 8080
 
 
 class ManifestEntry(msgspec.Struct, frozen=True, rename="pascal"):
-    """One image of an archive."""
+    """One image in the `manifest.json` of a `docker save` archive."""
 
     config: str
     layers: tuple[str, ...]
 
 
 class _Check(msgspec.Struct, frozen=True, rename="pascal"):
-    """Times are nanoseconds; 0 is Docker's default."""
+    """An image's HEALTHCHECK. Times are in nanoseconds, and 0 means Docker's default."""
 
     test: list[str] | None = None
     interval: int = 0
@@ -86,12 +87,12 @@ class _Config(msgspec.Struct, frozen=True):
 
 
 class Image(msgspec.Struct, frozen=True):
-    """The one image of a folder. `id` is how every engine names it: the hash of its configuration."""
+    """A container image stored in a directory. `id` is the hash of its configuration, as engines name it."""
 
     folder: Path
     id: str
     files: tuple[str, ...]
-    """The configuration, then the layers from the lowest on."""
+    """The relative paths of the configuration and then the layers, lowest first."""
     architecture: str
     ports: tuple[int, ...]
     volumes: tuple[str, ...]
@@ -101,11 +102,15 @@ class Image(msgspec.Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """Where its program listens unless it is told: the one port that it exposes, else 8080."""
+        """The port on which the image listens by default: its only exposed port, or else 8080."""
         return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
 
     def write_archive(self, file: IO[bytes]) -> None:
-        """The archive that engines load, without any name. Raises `EnvironmentFault` when a file is not what it should be."""
+        """Verify the image and write it to `file` as an untagged tar archive that engines can load.
+
+        Raises:
+            EnvironmentCallError: A file does not match its digest, or a layer is invalid or too large.
+        """
         entry = {"Config": self.files[0], "RepoTags": None, "Layers": list(self.files[1:])}
         for name in dict.fromkeys(self.files):
             self._check(name)
@@ -124,9 +129,9 @@ class Image(msgspec.Struct, frozen=True):
             try:
                 found = measure(self.folder / name, UNPACKED_BYTES_MAX - size_bytes, ENTRIES_MAX - entries)
             except BadLayer as why:
-                text = f"A layer of the image cannot be given to the engine: {why}."
+                text = f"A layer of the image was rejected: {why}."
                 raise fault(
-                    "layer_refused", text, "Save the image anew with `docker save` or `podman save`."
+                    "layer_refused", text, "Save the image again with `docker save` or `podman save`."
                 ) from None
             size_bytes, entries = size_bytes + found.size_bytes, entries + found.entries
 
@@ -136,26 +141,30 @@ class Image(msgspec.Struct, frozen=True):
             while block := content.read(READ_BYTES):
                 hasher.update(block)
         if hasher.hexdigest() != name.rpartition("/")[2]:
-            raise fault("image_corrupt", f"The file {name} of the image is not what its name says.")
+            raise fault("image_corrupt", f"The image is corrupt: {name} does not match its digest.")
 
 
 def read_image(folder: Path) -> Image:
-    """Understand the folder. Raises `EnvironmentFault`."""
+    """Read and validate the manifest and configuration of the image in a directory.
+
+    Raises:
+        EnvironmentCallError: The image is missing, malformed or not built for Linux.
+    """
     try:
         entries = msgspec.json.decode(_read(folder / MANIFEST, MANIFEST_BYTES_MAX), type=list[ManifestEntry])
     except (OSError, msgspec.DecodeError) as error:
         raise fault(
-            "image_missing", f"The folder holds no image: {error}.", "Deploy the image's archive."
+            "image_missing", f"The directory contains no container image: {error}.", "Deploy the image's archive."
         ) from None
     if len(entries) != 1 or not 0 < len(entries[0].layers) <= LAYERS_MAX:
-        raise fault("image_malformed", f"The folder must hold one image of at most {LAYERS_MAX} layers.")
+        raise fault("image_malformed", f"The directory must contain exactly one image with at most {LAYERS_MAX} layers.")
     files = (entries[0].config, *entries[0].layers)
     for name in files:
         if not _BLOB.fullmatch(name) or not (folder / name).is_file() or (folder / name).is_symlink():
             raise fault(
                 "image_malformed",
-                f"The image names {name[:100]!r}, which is no file of it.",
-                "Deploy it anew.",
+                f"The image's manifest lists {name[:100]!r}, which is not one of its files.",
+                "Deploy the image again.",
             )
     data = _read(folder / files[0], CONFIG_BYTES_MAX)
     try:
@@ -181,17 +190,17 @@ def read_image(folder: Path) -> Image:
 
 
 def _check_settings(settings: _Settings) -> None:
-    """Refuse what only makes sense to break out with; engines of today refuse most of it too. Raises `EnvironmentFault`."""
-    # runc before 1.1.12 entered /proc/self/fd/N as working folder, which led out of the container (CVE-2024-21626).
+    """Reject settings whose only use is a container escape, as current engines mostly do too."""
+    # runc before 1.1.12 allowed an escape through the working directory /proc/self/fd/N (CVE-2024-21626).
     if is_of_the_kernel(settings.working_dir):
-        raise fault("image_malformed", f"The image wants to work in {settings.working_dir[:100]!r}.")
+        raise fault("image_malformed", f"The image's working directory {settings.working_dir[:100]!r} is not allowed.")
     volumes = settings.volumes or {}
     if len(volumes) > VOLUMES_MAX or not all(_VOLUME.fullmatch(path) for path in volumes):
-        raise fault("image_malformed", f"The image may name {VOLUMES_MAX} volumes, by whole plain paths.")
+        raise fault("image_malformed", f"The image may declare at most {VOLUMES_MAX} volumes, each with a plain absolute path.")
 
 
 def is_of_the_kernel(path: str) -> bool:
-    """Whether the path in a container leads to the kernel rather than to files."""
+    """Return whether a container path lies in /proc, /sys or /dev, other than /dev/shm."""
     parts = posixpath.normpath(posixpath.join("/", path)).lstrip("/").split("/")
     return parts[0] in ("proc", "sys", "dev") and parts[:2] != ["dev", "shm"]
 
@@ -215,19 +224,19 @@ def _add(archive: tarfile.TarFile, name: str, data: bytes) -> None:
     archive.addfile(about, io.BytesIO(data))
 
 
-# -- what a layer would unpack to -----------------------------------------------------------------------------
+# -- measuring the unpacked size of a layer --
 
 
 BLOCK_BYTES: Final = 512
 READ_BYTES: Final = 1 << 20
 EXTENDED_BYTES_MAX: Final = 1 << 20
-"""Of one pax header or long name."""
+"""The maximum size of one pax header or GNU long name."""
 EMPTY_BLOCKS_MAX: Final = 2048
-"""Zeros at the end of an archive: two by the standard, twenty as most programs write them."""
+"""The most zero blocks in an archive. The standard ends one with two, and most programs write twenty."""
 _EXTENDED: Final = frozenset(b"xgX")
 _LONG_NAMES: Final = frozenset(b"LK")
 _WITHOUT_CONTENT: Final = frozenset(b"123456")
-"""Links, devices, folders and pipes; whatever else comes is read as a file."""
+"""The tar types of links, devices, directories and pipes. Every other type is treated as a file."""
 _OCTAL: Final = re.compile(rb"[0-7]+")
 _LENGTH: Final = re.compile(rb"(\d{1,7}) ")
 
@@ -236,23 +245,28 @@ _Layer = BufferedReader | gzip.GzipFile | bz2.BZ2File | lzma.LZMAFile
 
 
 class BadLayer(Exception):
-    """The layer is nothing that an engine should be given; says why."""
+    """An image layer is malformed or too large to pass to the engine. The message says why."""
 
 
 class Unpacked(NamedTuple):
-    """What a layer holds: its files' bytes together, and how many entries."""
+    """The total size in bytes of a layer's files, and its number of entries."""
 
     size_bytes: int
     entries: int
 
 
 def measure(layer: Path, bytes_max: int, entries_max: int) -> Unpacked:
-    """Add up a layer. Raises `BadLayer` when it exceeds a bound or is no archive that can be added up, `OSError`."""
+    """Compute a layer's unpacked size from its tar headers, without unpacking it.
+
+    Raises:
+        InvalidLayerError: The layer exceeds a limit, is malformed, or has an unsupported format.
+        OSError: The file cannot be read.
+    """
     with layer.open("rb") as raw, _opened(raw) as file:
         try:
             return _walk(file, bytes_max, entries_max)
         except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
-            raise BadLayer(f"it is damaged ({error})") from None
+            raise BadLayer(f"it is corrupt ({error})") from None
 
 
 def _opened(raw: BufferedReader) -> _Layer:
@@ -265,21 +279,21 @@ def _opened(raw: BufferedReader) -> _Layer:
     if magic.startswith(b"\xfd7zXZ\0"):
         return lzma.LZMAFile(raw)
     if magic.startswith(b"\x28\xb5\x2f\xfd"):
-        raise BadLayer("it is compressed with zstd, which cannot be looked into here")
+        raise BadLayer("it is compressed with zstd, which is not supported")
     return raw
 
 
 def _walk(file: _Layer, bytes_max: int, entries_max: int) -> Unpacked:
     total = entries = empty = 0
     said: int | None = None
-    """The next file's size, when an extended header says it."""
+    """The size of the next file, if an extended header has specified it."""
     while header := file.read(BLOCK_BYTES):
         if len(header) < BLOCK_BYTES:
             raise BadLayer("it ends in the middle of a header")
         if not header.strip(b"\0"):
             empty += 1
             if empty > EMPTY_BLOCKS_MAX:
-                raise BadLayer("it goes on after its end")
+                raise BadLayer("it has too much padding after its end")
             continue
         size, kind = _size(header[124:136]), header[156]
         if kind in _EXTENDED or kind in _LONG_NAMES:
@@ -299,7 +313,7 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> Unpacked:
 
 
 def _size(field: bytes) -> int:
-    """Octal digits, or base 256 where the highest bit is set (GNU)."""
+    """Parse a tar size field: octal digits, or base 256 if the highest bit is set (GNU)."""
     if field[0] & 0x80:
         return int.from_bytes(field, "big") & ((1 << 95) - 1)
     digits = field.strip(b" \0") or b"0"
@@ -315,7 +329,7 @@ def _extended(file: _Layer, size: int) -> bytes:
 
 
 def _size_of_next(records: bytes, size: int | None) -> int | None:
-    """What the records, each "LENGTH KEY=VALUE\\n", say of the next file's size; `size` when they say nothing."""
+    """Return the next file's size from pax records (`LENGTH KEY=VALUE` lines), or `size` if absent."""
     at = 0
     while at < len(records):
         length = _LENGTH.match(records, at)

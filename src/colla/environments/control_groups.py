@@ -1,12 +1,13 @@
-"""Control groups, version 1 or 2 (Linux kernel docs): what holds a replica's limits, and its program still.
+"""Linux cgroups, version 1 or 2, for enforcing a replica's limits and for freezing its program.
 
-`ControlGroups.find` tries on this computer, with a real process, what works, and claims no more. A group is a
-child of the one that this process is in (or, on version 2, of that one's parent, since a group with processes
-cannot hand out its controllers), so that limits above it go on holding.
+`CgroupManager.find` tests with a real process what works on this node, and reports only that. A replica's
+cgroup is a child of this process's cgroup, so limits further up still apply. On version 2 it may be a sibling
+instead, because a cgroup that has processes cannot delegate controllers.
 
-A replica has two groups. The bridge and its program share the limits of the outer one; the program alone is in the inner one, so that it
-can be frozen while the bridge goes on and thaws it. On version 2 that is a child without controllers of its own, which any user has
-who may make groups at all; on version 1 a group of the freezer.
+A replica has two cgroups. The shim and the program share the limits of the outer one. Only the program is in
+the inner one, so the shim keeps running during a freeze and can thaw it. On version 2 the inner cgroup is a
+child without controllers, which anyone who can create cgroups may use. On version 1 it belongs to the freezer
+controller.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from colla.model.service import LimitName, Limits
 
 CPU_PERIOD_US: Final = 100_000
 MEMORY_BYTES_MIN: Final = 32 << 20
-"""Less does not even start an interpreter and its bridge."""
+"""The smallest memory limit with which an interpreter and its shim can start."""
 KILL_PASSES_MAX: Final = 50
 REMOVE_PASSES_MAX: Final = 50
 PROBE_TIMEOUT_S: Final = 5
@@ -34,7 +35,7 @@ FREEZING: Final = {
     1: (("cgroup.procs", "freezer.state", "freezer.state"), ("FROZEN", "THAWED", "FROZEN")),
     2: (("cgroup.procs", "cgroup.freeze", "cgroup.events"), ("1", "0", "frozen 1")),
 }
-"""By version: the files to enter a group, to freeze it and to see whether it is; what to write, and what is then read."""
+"""For each cgroup version: the files to join, freeze and read the state; then the values on, off, frozen."""
 SCOPE: Final = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--property=Delegate=yes", "--")
 IN_SCOPE: Final = "COLLA_IN_SCOPE"
 ROOT: Final = Path("/sys/fs/cgroup")
@@ -42,11 +43,16 @@ OWN: Final = Path("/proc/self/cgroup")
 
 
 def enter_user_scope(root: Path = ROOT, proc: Path = OWN) -> None:
-    """Where this process may make no group that bounds memory, as in a login by SSH, begin it again in a scope that the user's
-    systemd hands over (systemd.io/CGROUP_DELEGATION). Nothing is believed of that: `ControlGroups.find` tries what works then."""
-    with contextlib.suppress(OSError, subprocess.SubprocessError):  # No systemd, or none for this user.
+    """Re-execute this process in a delegated systemd user scope if it cannot enforce memory limits.
+
+    This is typical of SSH sessions. Success is not assumed: `CgroupManager.find` probes again afterward.
+
+    Source: systemd.io/CGROUP_DELEGATION.
+    """
+    # There is no systemd, or no instance for this user.
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
         if os.environ.pop(IN_SCOPE, ""):
-            # Out of the way: a group with processes cannot hand out its controllers.
+            # Move into a leaf, because a cgroup that has processes cannot delegate its controllers.
             leaf = root / proc.read_text().rpartition("::")[2].strip("/\n") / "environment"
             leaf.mkdir()
             (leaf / "cgroup.procs").write_text("0")
@@ -58,7 +64,7 @@ def enter_user_scope(root: Path = ROOT, proc: Path = OWN) -> None:
 
 
 class ControlGroups:
-    """Where groups can be made here: a parent folder for each limit that really holds, and one for freezing."""
+    """Creates cgroups for replicas, under one parent directory per enforceable limit and one for freezing."""
 
     def __init__(self, parents: dict[LimitName, Path], version: int, freezer: Path | None = None) -> None:
         self.parents = parents
@@ -67,11 +73,12 @@ class ControlGroups:
 
     @property
     def limits(self) -> tuple[LimitName, ...]:
+        """The names of the limits that cgroups can enforce on this node."""
         return tuple(sorted(self.parents))
 
     @classmethod
     def find(cls, root: Path = ROOT, proc: Path = OWN) -> ControlGroups:
-        """What works on this computer; nothing where control groups are missing or belong to others."""
+        """Probe which cgroup controllers this process can use. The result has no limits if none work."""
         try:
             own = dict(line.split(":", 2)[1:] for line in proc.read_text().splitlines())
         except (OSError, ValueError):
@@ -105,7 +112,7 @@ class ControlGroups:
         return cls({}, 2, here if _works(here, None, 2) else None)
 
     def group(self, name: str) -> Group:
-        """The group called `name`, whether or not it exists."""
+        """Return a handle for the cgroup called `name`, without creating it."""
         folders = sorted({parent / name for parent in self.parents.values()})
         if self.freezer is None:
             return Group(folders, None, self.version)
@@ -115,7 +122,15 @@ class ControlGroups:
         return Group(folders or [own], own / "program", 2)
 
     def create(self, name: str, limits: Limits, cpus_given: float = 0.0) -> Group:
-        """A group with those of the limits that hold here, and no more cores than are given. Groups with work share equally. Raises `OSError`."""
+        """Create a cgroup with those of the limits that this node can enforce. Busy cgroups share CPU
+        equally.
+
+        Args:
+            contributed_cpus: The cores that the node's owner contributes, which cap the CPU limit; 0 for no
+                cap.
+        Raises:
+            OSError: The cgroup could not be created or configured.
+        """
         group = self.group(name)
         try:
             for folder in group.all:
@@ -129,13 +144,17 @@ class ControlGroups:
         if "cpus" in self.parents and 0 < cpus_given < limits.bounds.get("cpus", os.cpu_count() or 1):
             with contextlib.suppress(
                 OSError
-            ):  # Version 1 refuses more than a group above has, which then holds.
+            ):  # Version 1 rejects a quota above an ancestor's, which then applies.
                 _write_limit(self.parents["cpus"] / name, "cpus", cpus_given, self.version)
         return group
 
 
 class Group:
-    """One replica's control group: `folders`, of the same name under every controller, and `program`, which its program has alone."""
+    """The cgroups of one replica.
+
+    `directories` holds its directory under each controller. `program` is the inner cgroup that contains only
+    the program and is used for freezing.
+    """
 
     def __init__(self, folders: list[Path], program: Path | None, version: int) -> None:
         self.folders = folders
@@ -145,11 +164,14 @@ class Group:
 
     @property
     def process_files(self) -> list[Path]:
-        """Writing 0 into each moves the writer into the group."""
+        """The `cgroup.procs` files. A process joins the cgroup by writing 0 to each of them."""
         return [folder / "cgroup.procs" for folder in self.folders]
 
     def freezing(self, held: contextlib.ExitStack) -> dict[str, Any] | None:
-        """What the bridge has to be told (`bridge.main.create_freezer`), its descriptors open as long as `held`. Raises `OSError`."""
+        """Open the freezer files and return the configuration for the shim's `create_freezer`.
+
+        Returns None if there is no freezer. The descriptors are closed with `stack`. Raises `OSError`.
+        """
         if self.program is None:
             return None
         names, words = FREEZING[self.version]
@@ -160,7 +182,7 @@ class Group:
         return dict(zip(("enter", "freeze", "state", "on", "off", "frozen"), (*files, *words), strict=True))
 
     def pids(self) -> list[int]:
-        """The processes in it now, as this process counts them."""
+        """Return the pids in the cgroup, as seen from this process's PID namespace."""
         found: list[int] = []
         for folder in self.all:
             with contextlib.suppress(OSError):
@@ -168,9 +190,10 @@ class Group:
         return sorted(set(found))
 
     def kill(self) -> None:
-        """Kill every process in it; repeated, since a process may fork meanwhile."""
+        """Kill every process in the cgroup, repeating in case a process forks meanwhile."""
         if self.version == 1 and self.program is not None:
-            with contextlib.suppress(OSError):  # What is frozen there does not even die.
+            # On version 1, a frozen process does not die until it is thawed.
+            with contextlib.suppress(OSError):
                 (self.program / "freezer.state").write_text("THAWED")
         for folder in self.folders:
             with contextlib.suppress(OSError):
@@ -185,7 +208,7 @@ class Group:
             time.sleep(0.002)
 
     def remove(self) -> None:
-        """Delete the group; a process that was just killed may hold it for a moment."""
+        """Delete the cgroup, retrying briefly while killed processes are still exiting."""
         for folder in reversed(self.all):
             for _ in range(REMOVE_PASSES_MAX):
                 try:
@@ -198,12 +221,12 @@ class Group:
                     break
 
     def bounds_memory(self) -> bool:
-        """Whether the kernel holds it to a limit of memory."""
+        """Return whether the kernel enforces a memory limit on this cgroup."""
         names = ("memory.max", "memory.limit_in_bytes")
         return any((folder / name).exists() for folder in self.folders for name in names)
 
     def ran_out_of_memory(self) -> bool:
-        """Whether the kernel killed one of its processes for want of memory."""
+        """Return whether the kernel's OOM killer has killed a process in this cgroup."""
         for folder in self.folders:
             for name in ("memory.events", "memory.oom_control"):
                 for key, value in _pairs(folder / name):
@@ -212,7 +235,7 @@ class Group:
         return False
 
     def usage(self) -> tuple[float | None, int | None]:
-        """(CPU seconds, bytes of memory); None where the kernel does not tell."""
+        """Return the CPU seconds and the memory bytes used. Each is None if the kernel does not report it."""
         cpu: float | None = None
         memory: int | None = None
         for folder in self.folders:
@@ -241,7 +264,7 @@ def _write_limit(folder: Path, limit: LimitName, value: float, version: int) -> 
             amount = max(int(value), MEMORY_BYTES_MIN)
             if version == 2:
                 write("memory.max", amount)
-                # Without this the program swaps instead of meeting its limit.
+                # Without this, the program would swap instead of reaching its limit.
                 with contextlib.suppress(OSError):
                     write("memory.swap.max", 0)
             else:
@@ -260,7 +283,7 @@ def _write_limit(folder: Path, limit: LimitName, value: float, version: int) -> 
 
 
 def _works(parent: Path, limit: LimitName | None, version: int) -> bool:
-    """Whether a group below `parent` takes this limit (or none) and a process."""
+    """Return whether a cgroup under `parent` accepts a process and, if given, this limit."""
     values: dict[LimitName, float] = {"memory_bytes": 1 << 30, "cpus": 1.0, "processes": 64}
     folder = parent / f"colla-probe-{os.getpid()}-{limit}"
     try:

@@ -1,9 +1,9 @@
-"""The executor's side of the environment protocol: one `EnvironmentClient` per environment program.
+"""The client side of the environment protocol: one `EnvironmentClient` per environment server.
 
-The program is spawned in a session of its own and is not a part of the agent: when the agent ends, or is killed,
-the program and its replicas go on, and the next `launch` in the same runtime folder attaches to it again. When the
-program dies, the next call (or the stream of events) starts a new one, which finds the replicas that still run.
-A program that runs nothing can `rest`: it ends, counts as attached all the same, and begins again when it is needed.
+The server runs in its own session, independently of the agent. If the agent exits or is killed, the server
+and its replicas keep running, and the next `launch` in the same runtime directory attaches to it. If the
+server dies, the next call or the event stream starts a new one, which recovers the running replicas. An idle
+server can be suspended: it exits, still counts as attached, and is started again on demand.
 """
 
 from __future__ import annotations
@@ -59,14 +59,15 @@ from colla.model.public_json import encode_public
 HANDSHAKE_TIMEOUT_S: Final = 15.0
 CALL_TIMEOUT_S: Final = 30.0
 STREAM_SILENCE_S: Final = 20.0
-"""A stream says something at least every few seconds; after this long it is taken for dead."""
-LAUNCH_ATTEMPTS_MAX: Final = 4  # Tries to attach to a program or to start one before `launch` gives up.
-RETURN_ATTEMPTS_MAX: Final = 5  # Tries in a row to bring a dead program back before events end with a fault.
+"""A stream sends a keep-alive every few seconds, so it is considered dead after this much silence."""
+LAUNCH_ATTEMPTS_MAX: Final = 4  # How often `launch` tries to attach to a server or to start one.
+# How many consecutive restarts of a dead server are tried before the event stream fails.
+RETURN_ATTEMPTS_MAX: Final = 5
 BACK_OFF_S: Final = 0.2
-"""Before the second try; doubled each time."""
+"""The delay before the second attempt, which doubles with each further attempt."""
 SHUT_DOWN_GRACE_S: Final = 5.0
 PROGRAM_END_TIMEOUT_S: Final = 5.0
-"""How long the program may take to end once all of its replicas have; then it is killed."""
+"""How long the server may take to exit after its replicas have, before it is killed."""
 
 AnswerType = TypeVar("AnswerType", bound=Wire)
 LineType = TypeVar("LineType")
@@ -79,11 +80,14 @@ _EVENT: Final[msgspec.json.Decoder[EnvironmentEvent]] = msgspec.json.Decoder(Env
 
 
 class _Gone(Exception):
-    """The program cannot be reached; says nothing about the call."""
+    """The server cannot be reached. The call may or may not have taken effect."""
 
 
 class EnvironmentClient:
-    """The agent's hold of one environment program. Make it by `launch`; end it by `detach` or `shut_down`."""
+    """The agent's connection to one environment server, which it restarts when necessary.
+
+    Create it with `launch`, and close it with `detach` or `shut_down`.
+    """
 
     info: EnvironmentInfo
 
@@ -96,9 +100,9 @@ class EnvironmentClient:
         self._session: aiohttp.ClientSession | None = None
         self._socket = ""
         self._streams: dict[int, aiohttp.ClientResponse] = {}
-        """The streams that are being read now."""
+        """The streaming responses that are being read."""
         self._bounds: dict[int, asyncio.Timeout] = {}
-        """Those of the calls under way."""
+        """The timeouts of the calls in progress."""
         self._returning = asyncio.Lock()
         self._awake = asyncio.Event()
         self._awake.set()
@@ -106,7 +110,7 @@ class EnvironmentClient:
         self._ending = False
         self._process: Identity | None = None
         self.allow_unsandboxed = allow_unsandboxed
-        """Whether the owner of this computer agreed to programs without a sandbox; may change at any time."""
+        """Whether the node's owner allows programs to run without a sandbox. This may change at any time."""
 
     @classmethod
     async def launch(
@@ -119,10 +123,13 @@ class EnvironmentClient:
         program: tuple[str, ...] = (),
         attempts: int = LAUNCH_ATTEMPTS_MAX,
     ) -> EnvironmentClient:
-        """Attach to the living program of the runtime folder, or start one.
+        """Attach to the server that runs in the runtime directory, or start one.
 
-        `kind` is one that is built in, unless `program` is given: the command of an environment that is not built in, called with
-        `--runtime DIR`. Raises `EnvironmentFault` when no program can be brought to life.
+        Args:
+            kind: A built-in environment, or just a name if `program` is given.
+            program: The command of a custom environment server, to which `--runtime DIR` is appended.
+        Raises:
+            EnvironmentCallError: No server could be started.
         """
         own = (sys.executable, "-P", "-m", "colla.environments", kind, "--isolation", isolation)
         client = cls(kind, RuntimeFolder(runtime), allow_unsandboxed, program or own)
@@ -131,14 +138,14 @@ class EnvironmentClient:
 
     @property
     def pid(self) -> int:
-        """The process of the program as it was started or found last; 0 when that lives no more."""
+        """The pid of the server that was last started or found, or 0 if it was not running then."""
         return self._process.pid if self._process is not None else 0
 
-    # --- the program -------------------------------------------------------------------------------------
+    # --- the server process ---
 
     async def _attach_or_spawn(self, attempts: int = LAUNCH_ATTEMPTS_MAX) -> None:
         problem: Exception = EnvironmentFault(
-            "environment_gone", f"The environment {self._kind} does not answer."
+            "environment_gone", f"The {self._kind} environment does not respond."
         )
         for attempt in range(attempts):
             if attempt:
@@ -154,7 +161,7 @@ class EnvironmentClient:
         raise EnvironmentFault("environment_gone", message, f"See {self._folder.log}.", retryable=True)
 
     async def _attach(self) -> bool:
-        """Whether a program lives in the folder that speaks our version."""
+        """Connect to a running server with a compatible protocol version, and return whether there is one."""
         try:
             handshake = msgspec.json.decode(self._folder.handshake.read_bytes(), type=Handshake)
         except (OSError, msgspec.DecodeError):
@@ -165,7 +172,7 @@ class EnvironmentClient:
         except _Gone:
             return False
         if PROTOCOL_VERSION not in info.protocol_versions:
-            # Left over from another version of colla: its replicas cannot be talked about any more.
+            # The server is from another version of colla, so its replicas can no longer be managed.
             await self._call_once(
                 "shut_down", Nothing, StopRequest(grace_s=SHUT_DOWN_GRACE_S), timeout_s=None
             )
@@ -176,7 +183,7 @@ class EnvironmentClient:
     async def _connect(self, handshake: Handshake) -> None:
         self._process = Identity.of(handshake.pid)
         if self._session is not None and self._socket == handshake.socket:
-            # A new program on the same socket: the session simply connects again.
+            # The new server uses the same socket, so the session simply reconnects.
             return
         await self._disconnect()
         self._socket = handshake.socket
@@ -189,11 +196,11 @@ class EnvironmentClient:
 
     async def _disconnect(self) -> None:
         session, self._session = self._session, None
-        # aiohttp 3.14 leaves whoever waits for an answer or reads a stream waiting when its session is closed.
+        # When its session closes, aiohttp 3.14 does not wake pending requests or stream readers.
         for bound in list(self._bounds.values()):
             bound.reschedule(0.0)
         for response in list(self._streams.values()):
-            response.content.set_exception(aiohttp.ClientConnectionError("let go"))
+            response.content.set_exception(aiohttp.ClientConnectionError("the client disconnected"))
         if session is not None:
             await session.close()
 
@@ -207,12 +214,12 @@ class EnvironmentClient:
                 )
             except OSError as error:
                 raise EnvironmentFault(
-                    "environment_missing", f"{command[0]} does not start: {error}."
+                    "environment_missing", f"{command[0]} could not be started: {error}."
                 ) from error
 
     async def _spawn(self) -> None:
         process = self._popen()
-        # Not asyncio's: its transport would kill the program when the agent's loop ends. The thread only reaps.
+        # An asyncio subprocess would be killed when the agent's loop ends. This thread only reaps the server.
         threading.Thread(target=process.wait, daemon=True, name=f"reap-{self._kind}").start()
         try:
             line = await _first_line(process)
@@ -223,24 +230,27 @@ class EnvironmentClient:
             raise EnvironmentFault("handshake_failed", said or "it printed no handshake") from None
         if handshake.colla_environment != PROTOCOL_VERSION:
             process.kill()
-            both = f"version {handshake.colla_environment} of the protocol, this colla version {PROTOCOL_VERSION}"
+            both = f"protocol version {handshake.colla_environment}, but this colla speaks version {PROTOCOL_VERSION}"
             raise EnvironmentFault("version_unknown", f"it speaks {both}; update the older of the two")
         await self._connect(handshake)
         self.info = await self._call_once("info", EnvironmentInfo)
 
     async def _bring_back(self, instance: str) -> None:
-        """After the program with this instance was found gone; others may have brought it back meanwhile."""
+        """Replace the server with the given instance ID, unless another task has already done so."""
         async with self._returning:
             if self._detached or self._ending:
-                raise EnvironmentFault("detached", f"The environment {self._kind} was let go.")
+                raise EnvironmentFault("detached", f"The connection to the {self._kind} environment is closed.")
             try:
                 if self.info.instance == instance:
                     await self._attach_or_spawn()
             finally:
-                self._awake.set()  # If it does not come back, whoever follows its events has to learn that.
+                self._awake.set()  # Readers of the event stream must wake up even if the restart fails.
 
     async def rest(self, unneeded: Callable[[], bool]) -> None:
-        """End the program if it knows no replica and is still `unneeded` when it has said so. Raises `EnvironmentFault`."""
+        """Stop the server if it has no replicas and `is_idle` still returns True after that check.
+
+        The next call starts the server again. Raises `EnvironmentCallError`.
+        """
         if not self._awake.is_set() or await self.list():
             return
         async with self._returning:
@@ -250,7 +260,7 @@ class EnvironmentClient:
                 await self._disconnect()
 
     async def wake(self) -> None:
-        """Begin the program again if it rests; `info` is then what the new one says. Raises `EnvironmentFault`."""
+        """Start the server again if it is suspended, and refresh `info`. Raises `EnvironmentCallError`."""
         if not self._awake.is_set():
             await self._bring_back(self.info.instance)
 
@@ -291,15 +301,18 @@ class EnvironmentClient:
             return msgspec.json.decode(raw, type=answer)
         except msgspec.DecodeError as error:
             raise EnvironmentFault(
-                "response_malformed", f"The environment {self._kind} answers nonsense: {error}."
+                "response_malformed", f"The {self._kind} environment sent a malformed response: {error}."
             ) from error
 
     async def _call(
         self, name: str, answer: type[AnswerType], body: Wire | None = None, **more: Any
     ) -> AnswerType:
-        """A call that may be repeated, as all of them may: once more after the program was brought back."""
+        """Make a call, retrying once after restarting an unreachable server.
+
+        All such calls are idempotent.
+        """
         if self._detached:
-            raise EnvironmentFault("detached", f"The environment {self._kind} was let go.")
+            raise EnvironmentFault("detached", f"The connection to the {self._kind} environment is closed.")
         await self.wake()
         instance = self.info.instance
         try:
@@ -309,7 +322,7 @@ class EnvironmentClient:
         try:
             return await self._call_once(name, answer, body, **more)
         except _Gone as error:
-            message = f"The environment {self._kind} does not answer: {error}"
+            message = f"The {self._kind} environment does not respond: {error}"
             raise EnvironmentFault(
                 "environment_gone", message, f"See {self._folder.log}.", retryable=True
             ) from error
@@ -343,7 +356,7 @@ class EnvironmentClient:
                     del self._streams[id(response)]
         except msgspec.DecodeError as error:
             raise EnvironmentFault(
-                "response_malformed", f"The environment {self._kind} says nonsense: {error}."
+                "response_malformed", f"The {self._kind} environment sent a malformed stream line: {error}."
             ) from error
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise _Gone(f"{name}: {error!r}") from error
@@ -351,13 +364,17 @@ class EnvironmentClient:
     # --- the interface -----------------------------------------------------------------------------------
 
     async def health(self) -> Health:
-        """Whether the environment works."""
+        """Return the health of the environment server itself."""
         return await self._call("health", Health)
 
     async def prepare(
         self, artifact: Path, progressed: Callable[[PrepareProgress], None] = lambda line: None
     ) -> PrepareProgress:
-        """Make an artifact ready, telling each line of progress; returns the last. Raises `EnvironmentFault`."""
+        """Prepare an artifact for running, pass each progress update to `on_progress`, and return the last.
+
+        Raises:
+            EnvironmentCallError: The preparation failed.
+        """
         await self.wake()
         last = PrepareProgress()
         try:
@@ -370,47 +387,54 @@ class EnvironmentClient:
         return last
 
     async def start(self, spec: ReplicaSpec) -> StartedReplica:
-        """Start a replica, or find the one that was started with this id. Raises `EnvironmentFault`."""
+        """Start a replica, or return the existing one with the same ID. Raises `EnvironmentCallError`."""
         return await self._call(
             "start", StartedReplica, StartRequest(spec=spec, allow_unsandboxed=self.allow_unsandboxed)
         )
 
     async def recover(self, replica_id: ReplicaId, handle: str) -> StartedReplica:
-        """Find a replica by the handle that `start` gave. Raises `EnvironmentFault` (replica_unknown)."""
+        """Find a replica by the handle that `start` returned.
+
+        Raises:
+            EnvironmentCallError: `replica_unknown` if the ID or the handle does not match.
+        """
         return await self._call(
             "recover", StartedReplica, RecoverRequest(replica=replica_id.hex(), handle=handle)
         )
 
     async def list(self) -> tuple[ReplicaStatus, ...]:
-        """Every replica that the program knows, those that ended included."""
+        """Return the status of every replica that the server knows, including those that have exited."""
         return (await self._call("list", ReplicaList)).replicas if self._awake.is_set() else ()
 
     async def inspect(self, replica_id: ReplicaId) -> ReplicaStatus:
-        """One replica. Raises `EnvironmentFault` (replica_unknown), as all below do."""
+        """Return a replica's status. Raises `EnvironmentCallError` (`replica_unknown`) if there is none."""
         return await self._call("inspect", ReplicaStatus, replica=replica_id.hex())
 
     async def stop(
         self, replica_id: ReplicaId, grace_s: float, signal: StopSignal = "SIGTERM"
     ) -> ReplicaStatus:
-        """Signal, grace, then the whole tree is killed; returns when nothing of it runs."""
+        """Signal a replica, kill all its processes after `grace_s` seconds, and return its final status."""
         wanted = StopRequest(signal=signal, grace_s=grace_s)
         return await self._call(
             "stop", ReplicaStatus, wanted, replica=replica_id.hex(), timeout_s=grace_s + CALL_TIMEOUT_S
         )
 
     async def signal(self, replica_id: ReplicaId, signal: ReplicaSignal) -> None:
-        """Send its program a signal, nothing more. Raises `EnvironmentFault` (not_supported) where that cannot be."""
+        """Send a signal to a replica's program. Raises `EnvironmentCallError` (`not_supported`) if unable."""
         await self._call("signal", Nothing, SignalRequest(signal=signal), replica=replica_id.hex())
 
     async def wait(self, replica_id: ReplicaId, timeout_s: float) -> ReplicaStatus:
-        """Its status when it has ended or the time is over."""
+        """Wait until the replica exits or `timeout_s` seconds have passed, and return its status."""
         query = {"timeout_s": str(timeout_s)}
         return await self._call(
             "wait", ReplicaStatus, replica=replica_id.hex(), query=query, timeout_s=timeout_s + CALL_TIMEOUT_S
         )
 
     async def delete(self, replica_id: ReplicaId, *, data: bool = False) -> None:
-        """Kill what runs of it and forget it, with `data` also what is in the folders that outlive it; no fault if it is not known."""
+        """Kill a replica and remove its records, and with `data` also its volume directory.
+
+        An unknown replica is not an error.
+        """
         try:
             await self._call("delete", Nothing, replica=replica_id.hex(), query={"purge": str(int(data))})
         except EnvironmentFault as error:
@@ -418,17 +442,20 @@ class EnvironmentClient:
                 raise
 
     async def exec(self, replica: ReplicaId, request: ExecRequest) -> AsyncIterator[ExecOutput]:
-        """What a command beside its program writes, then its code; never repeated. Raises `EnvironmentFault`."""
+        """Run a command beside a replica's program, and yield its output and finally its exit code.
+
+        The call is never retried. Raises `EnvironmentCallError`.
+        """
         try:
             async for line in self._lines("exec", _EXEC, request, replica=replica.hex()):
                 yield line
         except _Gone as error:
-            raise EnvironmentFault("environment_gone", f"The environment went away: {error}.") from None
+            raise EnvironmentFault("environment_gone", f"The connection to the environment was lost: {error}.") from None
 
     async def freeze(self, replica: ReplicaId, for_s: float) -> AsyncGenerator[Frozen, None]:
-        """Hold its program still: tells when nothing moves, and when that is over. Closing the iterator lets it go on.
+        """Freeze a replica's program, and yield a status when it is frozen and another when it has resumed.
 
-        Raises `EnvironmentFault`.
+        Closing the iterator thaws the program early. Raises `EnvironmentCallError`.
         """
         try:
             async for line in self._lines(
@@ -436,20 +463,24 @@ class EnvironmentClient:
             ):
                 yield line
         except _Gone as error:
-            raise EnvironmentFault("environment_gone", f"The environment went away: {error}.") from None
+            raise EnvironmentFault("environment_gone", f"The connection to the environment was lost: {error}.") from None
 
     async def follow(self, replica_id: ReplicaId) -> str:
-        """The socket of its follower. Raises `EnvironmentFault`: `not_running` once it has ended."""
+        """Return the path of the socket on which the replica's capture sidecar listens.
+
+        Raises:
+            EnvironmentCallError: `not_running` if the replica has exited or has no volume.
+        """
         return (await self._call("capture", Following, replica=replica_id.hex())).socket
 
     async def stats(self, replica_id: ReplicaId) -> ReplicaStats:
-        """What it uses now."""
+        """Return the replica's current resource usage."""
         return await self._call("stats", ReplicaStats, replica=replica_id.hex())
 
     async def logs(
         self, replica_id: ReplicaId, follow: bool = False, after: int = 0
     ) -> AsyncIterator[LogLine]:
-        """The kept lines with a number above `after`; with `follow` also those to come, until it ends."""
+        """Yield the retained log lines numbered above `after`, and with `follow` new ones until the exit."""
         query = {"follow": "1" if follow else "0", "after": str(after)}
         try:
             async for line in self._lines("logs", _LOG_LINE, replica=replica_id.hex(), query=query):
@@ -458,15 +489,18 @@ class EnvironmentClient:
             raise EnvironmentFault("environment_gone", str(error), retryable=True) from error
 
     async def events(self) -> AsyncIterator[EnvironmentEvent]:
-        """What happens, and what the program still remembers, from now until `detach`.
+        """Yield the server's retained events and then new ones, until `detach` is called.
 
-        A dead program is brought back meanwhile and tells then what became of its replicas; `number` begins
-        anew when `instance` changes. Raises `EnvironmentFault` when it cannot be brought back.
+        A dead server is restarted and then reports what happened to its replicas. Event numbers start over
+        whenever `instance` changes.
+
+        Raises:
+            EnvironmentCallError: The server could not be restarted.
         """
         after, failures = 0, 0
         instance = self.info.instance
         while not self._detached:
-            # The program compares the instance itself, since another one may answer than was asked.
+            # The server compares the instance itself, because a newer server may receive this request.
             query = {"after": str(after), "instance": instance}
             try:
                 async for event in self._lines("events", _EVENT, query=query):
@@ -481,7 +515,7 @@ class EnvironmentClient:
                 continue
             failures += 1
             if failures > RETURN_ATTEMPTS_MAX:
-                message = f"The environment {self._kind} ends again and again."
+                message = f"The {self._kind} environment keeps exiting."
                 raise EnvironmentFault(
                     "environment_gone", message, f"See {self._folder.log}.", retryable=True
                 )
@@ -497,16 +531,16 @@ class EnvironmentClient:
                 await self._bring_back(instance)
 
     async def detach(self) -> None:
-        """Let go: program and replicas go on. Nothing can be called afterwards."""
+        """Disconnect and leave the server and its replicas running. The client cannot be used afterward."""
         self._detached = True
         self._awake.set()
         await self._disconnect()
 
     async def shut_down(self, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
-        """Stop every replica and the program, then let go; returns when it has ended, also if it was gone before."""
+        """Stop all replicas and the server, wait for its exit, and detach. The server may already be gone."""
         if self._detached:
             return
-        # A call that finds the program gone from now on must not start another one.
+        # From now on, a call that finds the server gone must not start a new one.
         self._ending = True
         await self._end_program(grace_s)
         await self.detach()
@@ -523,8 +557,14 @@ class EnvironmentClient:
             kill(self._process)
 
     async def kill_if_hung(self, timeout_s: float) -> bool:
-        """Let go, after a `shut_down` that was not waited for. A program that still answers finishes by itself, since only it can
-        end what an engine runs for it; one that does not is killed with its replicas, and True is returned."""
+        """Detach after an unfinished `shut_down`, and kill the server and its replicas if it does not
+        respond.
+
+        A responsive server is left to finish, because only it can stop what a container engine runs for it.
+
+        Returns:
+            True if the server was killed.
+        """
         try:
             await self._call_once("health", Health, timeout_s=timeout_s)
         except (_Gone, EnvironmentFault):
@@ -544,12 +584,12 @@ def _fault(raw: bytes) -> EnvironmentFault:
         return _from_problem(msgspec.json.decode(raw, type=Problem))
     except msgspec.DecodeError:
         return EnvironmentFault(
-            "environment_failed", "The environment failed without saying why.", retryable=True
+            "environment_failed", "The environment failed without reporting a reason.", retryable=True
         )
 
 
 async def _first_line(process: subprocess.Popen[bytes]) -> bytes:
-    """The handshake. Raises `TimeoutError`, `ValueError` when the line is too long."""
+    """Read the server's first line of output. Raises `TimeoutError`, or `ValueError` if it is too long."""
     assert process.stdout is not None
     reader = asyncio.StreamReader(limit=LINE_BYTES_MAX)
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(

@@ -1,10 +1,12 @@
-"""The other direction of the environment protocol: what an environment, and a service's own program, may ask of the group.
+"""The workload API: the calls that a service's program, or its environment, can make to the group.
 
-The agent serves these calls, HTTP/1.1 with JSON, on the Unix socket that `ReplicaSpec.group` names; the token there, sent
-as `X-Colla-Token`, says which replica asks and is known to nobody else. An environment hands both on to the program
-as COLLA_GROUP_SOCKET and COLLA_GROUP_TOKEN. Names are the service's own: all its replicas see the same ones, and no
-other service's. A name's content is an object; `If-Match: "OBJECT"` changes it only if it is still that one, and
-`If-None-Match: *` only if there is none (RFC 9110), so that replicas can agree.
+The agent serves these calls as HTTP/1.1 with JSON on the Unix socket in `ReplicaSpec.workload_api`. The
+replica's secret token, sent as `X-Colla-Token`, identifies the caller. An environment passes both to the
+program as COLLA_GROUP_SOCKET and COLLA_GROUP_TOKEN.
+
+Each service has a private key-value namespace that all its replicas share. A key's value is an object.
+Replicas can coordinate with conditional writes (RFC 9110): `If-Match: "OBJECT"` writes only if the value is
+unchanged, and `If-None-Match: *` only if the key does not exist.
 """
 
 from __future__ import annotations
@@ -17,18 +19,20 @@ from colla.environments.protocol import Call, Nothing, Wire
 
 TOKEN_HEADER: Final = "X-Colla-Token"
 CONTENT_BYTES_MAX: Final = 16 << 20
-"""Longest content of a name."""
+"""The maximum size of a key's value."""
 TEXT_CHARS_MAX: Final = 1000
 
 
 class Report(Wire, frozen=True, kw_only=True):
-    """Something that people should know: a notice on this computer (`report`), or a line of its node's log (`log`)."""
+    """A message from a workload, which becomes a node event (`report`) or a line in the node's log
+    (`log`).
+    """
 
     text: str
 
 
 class GroupSelf(Wire, frozen=True, kw_only=True):
-    """Who asks, as the group knows it."""
+    """The calling replica's identity: its service, replica ID, node and group."""
 
     service: str
     replica: str
@@ -37,14 +41,14 @@ class GroupSelf(Wire, frozen=True, kw_only=True):
 
 
 class ServiceReplica(Wire, frozen=True, kw_only=True):
-    """One live replica of a service."""
+    """One running replica of a service, and the node that runs it."""
 
     replica: str
     node: str
 
 
 class ServiceLocation(Wire, frozen=True, kw_only=True):
-    """Where a service is now. A way to it has who names it in `uses`."""
+    """Where a service currently runs. Only services that list it in `uses` can connect to it."""
 
     service: str
     active: bool
@@ -52,7 +56,7 @@ class ServiceLocation(Wire, frozen=True, kw_only=True):
 
 
 class OwnName(Wire, frozen=True, kw_only=True):
-    """One of the service's own names, and the object that it leads to."""
+    """One key in the service's namespace, and the object that it points to."""
 
     name: str = msgspec.field(name="key")
     object: str
@@ -61,14 +65,21 @@ class OwnName(Wire, frozen=True, kw_only=True):
 
 
 class OwnNames(Wire, frozen=True, kw_only=True):
-    """Names in their order. `more`: there are others; ask again with `start_after`, the last one's name."""
+    """A sorted page of keys.
+
+    If `more` is set, request the next page with `start_after` set to the last key.
+    """
 
     names: tuple[OwnName, ...] = msgspec.field(name="keys")
     more: bool = False
 
 
 class Kept(Wire, frozen=True, kw_only=True):
-    """The name leads to this object, known durably to so many computers (`records`); empty: it leads nowhere."""
+    """The result of writing or deleting a key.
+
+    `object` is the key's new value, or "" after a deletion. `durable_nodes` is the number of nodes that have
+    stored the change.
+    """
 
     name: str = msgspec.field(name="key")
     object: str
@@ -76,14 +87,14 @@ class Kept(Wire, frozen=True, kw_only=True):
 
 
 class Publication(Wire, frozen=True, kw_only=True):
-    """An application event under a topic; whoever subscribes gets it, in the order of its publishers."""
+    """An application event to publish under a topic. Subscribers receive each publisher's events in order."""
 
     topic: str
     data: Any
 
 
 class Published(Wire, frozen=True, kw_only=True):
-    """The event is durable on `copies` computers."""
+    """The ID of a published event, and the number of nodes that have stored it durably."""
 
     event: str
     copies: int = msgspec.field(name="durable_nodes")
@@ -92,14 +103,14 @@ class Published(Wire, frozen=True, kw_only=True):
 def _group_calls() -> dict[str, Call]:
     name = "/v1/group/keys/{key}"
     calls = (
-        Call(name="group_self", method="GET", path="/v1/group/self", answer=GroupSelf, summary="Who asks"),
-        Call(name="group_report", method="POST", path="/v1/group/report", body=Report, answer=Nothing, summary="Tell people on this computer something (a notice)"),
-        Call(name="group_log", method="POST", path="/v1/group/log", body=Report, answer=Nothing, summary="A line for the log of this computer's node"),
-        Call(name="group_locate", method="GET", path="/v1/group/services/{name}", answer=ServiceLocation, summary="Where a service is now"),
-        Call(name="group_names", method="GET", path="/v1/group/keys", query=("prefix", "start_after"), answer=OwnNames, summary="The service's own names that begin so, from the one that follows `start_after`"),
-        Call(name="group_read", method="GET", path=name, answer=msgspec.Raw, summary="The content of a name, with its object as ETag"),
-        Call(name="group_write", method="PUT", path=name, body=msgspec.Raw, answer=Kept, summary="Let a name lead to this content; with If-Match or If-None-Match only if it is still as expected"),
-        Call(name="group_remove", method="DELETE", path=name, answer=Kept, summary="Let a name lead nowhere; If-Match as above"),
+        Call(name="group_self", method="GET", path="/v1/group/self", answer=GroupSelf, summary="Get the calling replica's identity"),
+        Call(name="group_report", method="POST", path="/v1/group/report", body=Report, answer=Nothing, summary="Report a message as a node event"),
+        Call(name="group_log", method="POST", path="/v1/group/log", body=Report, answer=Nothing, summary="Write a line to this node's log"),
+        Call(name="group_locate", method="GET", path="/v1/group/services/{name}", answer=ServiceLocation, summary="Find where a service runs"),
+        Call(name="group_names", method="GET", path="/v1/group/keys", query=("prefix", "start_after"), answer=OwnNames, summary="List the service's keys with a prefix, starting after `start_after`"),
+        Call(name="group_read", method="GET", path=name, answer=msgspec.Raw, summary="Read a key's value; the ETag is its object ID"),
+        Call(name="group_write", method="PUT", path=name, body=msgspec.Raw, answer=Kept, summary="Write a key's value, conditionally with If-Match or If-None-Match"),
+        Call(name="group_remove", method="DELETE", path=name, answer=Kept, summary="Delete a key, conditionally with If-Match"),
         Call(name="group_publish", method="POST", path="/v1/group/events", body=Publication, answer=Published, summary="Publish an application event"),
     )  # fmt: skip
     return {call.name: call for call in calls}

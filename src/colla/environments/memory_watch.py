@@ -1,8 +1,9 @@
-"""A replica's memory where no control group bounds it: measured from outside, several times a second (Linux: proc(5)).
+"""Enforces a replica's memory limit by polling /proc where no cgroup is available (proc(5)).
 
-What counts is what the kernel cannot drop: anonymous and shared memory, swapped or not, files in the sandbox's /dev/shm, and open
-files that live in memory. A watch is weaker than a limit: between two looks a program takes what it can, and what it parks in the
-kernel (sockets, pipes, shared memory that it neither maps nor holds open) is not seen.
+It counts memory that the kernel cannot drop: anonymous and shared memory, swapped or not, files in the
+sandbox's /dev/shm, and open memfd files. Polling is weaker than a cgroup limit. A program can allocate freely
+between two polls, and memory held in the kernel (sockets, pipes, shared memory that is neither mapped nor
+open) is not seen.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ BLOCK_BYTES: Final = 512
 
 
 def can_watch() -> bool:
-    """Whether this system tells what is needed."""
+    """Return whether /proc on this system reports the memory figures that polling needs."""
     return _sum_bytes(PROC / "self/status", ("RssAnon",)) > 0
 
 
 async def until_above(bridge: Identity, bytes_max: int) -> None:
-    """Return when the bridge and all below it hold more than that."""
+    """Wait until the shim and its descendants together use more than `bytes_max` of memory."""
     while not await asyncio.to_thread(_is_above, bridge, bytes_max):  # noqa: ASYNC110 - nothing tells of it
         await asyncio.sleep(LOOK_EVERY_S)
 
@@ -37,13 +38,13 @@ def _is_above(bridge: Identity, bytes_max: int) -> bool:
     left_bytes = bytes_max - files_bytes - _open_in_memory(list(held))
     if sum(held.values()) <= left_bytes:
         return False
-    # Processes that were forked share most of theirs. That is dear to find out, and a process may forbid it.
+    # Forked processes share most of their memory. Proportional sizes are costly and may be unreadable.
     shares = ("Pss_Anon", "Pss_Shmem", "SwapPss")
     return sum(_sum_bytes(one / "smaps_rollup", shares) or whole for one, whole in held.items()) > left_bytes
 
 
 def _inside(bridge: Identity) -> tuple[list[Path], int] | None:
-    """The processes of a sandbox with a /proc of its own, and the bytes in its /dev/shm; None where there is none, or not yet."""
+    """Return the processes of a sandbox and the bytes in its /dev/shm, or None if it has no own /proc yet."""
     root = PROC / str(bridge.pid) / "root"
     try:
         if (root / "proc").stat().st_dev == PROC.stat().st_dev:
@@ -56,8 +57,8 @@ def _inside(bridge: Identity) -> tuple[list[Path], int] | None:
 
 
 def _resident(process: Path) -> tuple[Path, int]:
-    """A living thread of it, and the bytes that all of them have: a process whose first thread has ended shows none."""
-    with suppress(OSError):  # It has ended meanwhile.
+    """Return a live thread's /proc path and the process's memory in bytes. An exited main thread shows 0."""
+    with suppress(OSError):  # The process exited meanwhile.
         for thread in (process / "task").iterdir():
             if found := _sum_bytes(thread / "status", ("RssAnon", "RssShmem", "VmSwap")):
                 return thread, found
@@ -67,7 +68,7 @@ def _resident(process: Path) -> tuple[Path, int]:
 def _open_in_memory(processes: list[Path]) -> int:
     files: dict[int, int] = {}
     for process in processes:
-        with suppress(OSError):  # Processes end and files are closed while one looks.
+        with suppress(OSError):  # Processes can exit and files can be closed during the scan.
             for file in (process / "fd").iterdir():
                 with suppress(OSError):
                     if str(file.readlink()).startswith("/memfd:"):
@@ -77,9 +78,9 @@ def _open_in_memory(processes: list[Path]) -> int:
 
 
 def _sum_bytes(file: Path, names: tuple[str, ...]) -> int:
-    """Of lines as `RssAnon: 12 kB`; 0 where the file cannot be read."""
+    """Sum the named fields of a file with lines like `RssAnon: 12 kB`, in bytes. Return 0 if unreadable."""
     try:
-        # Split at line feeds only: the name that a program gives itself stands there, with any other byte.
+        # Split only at line feeds, because the process name can contain any other byte.
         lines = [line.partition(":") for line in file.read_bytes().decode("latin-1").split("\n")]
     except OSError:
         return 0

@@ -1,13 +1,14 @@
-"""The Python packages that a service brings as wheels: an environment made of them once, kept, and thrown away unused.
+"""Installs the Python wheels that a service ships into cached virtual environments.
 
-What travels is described in `model.wheelhouse`. uv installs it offline, wheels alone, each checked against its hash; in
-the sandbox where there is one, so that not even a malformed wheel touches more than its own folder. Nothing of a
-package is run outside of the sandbox. One folder per lock and interpreter:
+`model.wheelhouse` describes the shipped format. uv installs only wheels, offline, and checks each against its
+hash. It runs in the sandbox if there is one, so even a malformed wheel cannot touch other files. No package
+code runs outside the sandbox. There is one directory per lock file and interpreter:
 
-    DIR/python/KEY/env/       what the program sees, read-only
-    DIR/python/KEY/complete   written last: without it the folder is made anew
+    DIR/python/KEY/env/       the virtual environment, read-only for the program
+    DIR/python/KEY/complete   written last; without it the directory is rebuilt
 
-Invariant: a folder that a replica holds is not removed; of the others the newest `UNUSED_KEPT_MAX` are kept.
+Invariant: an environment that a replica uses is never removed. Of the others, the newest `UNUSED_CACHED_MAX`
+are kept.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from colla.uv_program import UV_HINT, find_uv
 
 BUILD_S_MAX: Final = 300.0
 UNPACKED_BYTES_MAX: Final = 4 << 30
-"""All files of all wheels of one service."""
+"""The maximum unpacked size of all wheels of one service."""
 FILES_MAX: Final = 200_000
 UNUSED_KEPT_MAX: Final = 4
-"""A service that is activated again, or a replica that comes back, finds its packages installed."""
+"""How many unused environments stay cached, so that a restarted service finds its packages installed."""
 SAID_CHARS_MAX: Final = 600
 LAYOUT: Final = b"1"
-"""Changes when environments are made in another way, so that those of before are made anew."""
+"""Change this when environments are built differently, so that older ones are rebuilt."""
 
 
 class Bundle(msgspec.Struct, frozen=True):
-    """What a service brings for this computer."""
+    """The wheels and lock file of a service that fit this node, and their cache key."""
 
     house: Path
     lock: Path
@@ -52,7 +53,13 @@ class Bundle(msgspec.Struct, frozen=True):
 
 
 def read_bundle(artifact: Path, contained: bool) -> Bundle | None:
-    """The packages that the service brings; None when it brings none. Raises `EnvironmentFault` when none fit here."""
+    """Select the service's wheels that fit this node, or return None if it ships no Python packages.
+
+    Args:
+        contained: Whether the environment will be built in bubblewrap, which is part of the cache key.
+    Raises:
+        EnvironmentCallError: No lock file fits this node, or one is malformed.
+    """
     house = artifact / FOLDER
     if not house.is_dir():
         return None
@@ -76,8 +83,8 @@ def read_bundle(artifact: Path, contained: bool) -> Bundle | None:
     known = ", ".join(str(Target.of_lock(lock.name)) for lock in locks) or "nothing"
     raise fault(
         "packages_do_not_fit",
-        f"Its Python packages are for {known}; this computer has {here}.",
-        f"Deploy it with `versions` and `platforms` of [python] in colla.toml, {here.python} and {here.platform} among them.",
+        f"The service's Python packages are for {known}, but this node has {here}.",
+        f"Add {here.python} to `versions` and {here.platform} to `platforms` in [python] in colla.toml, and deploy again.",
     )
 
 
@@ -90,34 +97,39 @@ def _read_lock(lock: Path) -> list[LockedWheel]:
         return read_lock(data.decode())
     except (OSError, ValueError) as error:
         raise fault(
-            "packages_malformed", f"{lock.name} of its packages cannot be read: {error}.", "Deploy it anew."
+            "packages_malformed", f"The package lock file {lock.name} cannot be read: {error}.", "Deploy the service again."
         ) from None
 
 
 class PythonPackages:
-    """The environments of one process environment."""
+    """Builds and caches the Python virtual environments of the process environment's services."""
 
     def __init__(self, folder: RuntimeFolder, bubblewrap: Bubblewrap | None) -> None:
         self._folder = private_folder(folder.path / "python")
         self._bubblewrap = bubblewrap
         self._locks: dict[str, asyncio.Lock] = {}
         self._holders: dict[str, str] = {}
-        """The key of each replica that runs with packages."""
+        """The cache key of the environment that each replica uses."""
 
     def bundle(self, artifact: Path) -> Bundle | None:
-        """See `read_bundle`."""
+        """Return the artifact's wheels that fit this node, or None if it has none. See `read_bundle`."""
         return read_bundle(artifact, self._bubblewrap is not None)
 
     def path(self, bundle: Bundle) -> Path:
-        """Where its environment is, once it is made."""
+        """Return the path of the bundle's virtual environment, which may not exist yet."""
         return self._folder / bundle.key / "env"
 
     def made(self, bundle: Bundle) -> bool:
-        """Whether it is there already."""
+        """Return whether the bundle's virtual environment is completely built."""
         return (self._folder / bundle.key / "complete").exists()
 
     async def make(self, bundle: Bundle) -> Path:
-        """Its environment, made if it is not there. Raises `EnvironmentFault("packages_failed")`."""
+        """Build the bundle's virtual environment unless it is cached, and return its path.
+
+        Raises:
+            EnvironmentCallError: uv is missing, the wheels are invalid or too large, or the installation
+                failed.
+        """
         async with self._locks.setdefault(bundle.key, asyncio.Lock()):
             complete = self._folder / bundle.key / "complete"
             if not complete.exists():
@@ -126,30 +138,30 @@ class PythonPackages:
         return self.path(bundle)
 
     def hold(self, replica: str, bundle: Bundle) -> None:
-        """The replica runs with it from now on."""
+        """Protect the bundle's environment from eviction while the replica uses it."""
         self._holders[replica] = bundle.key
 
     def release(self, replica: str) -> None:
-        """The replica has ended; what nobody needs goes, the oldest first."""
+        """Unpin the environment of a replica that has exited, and evict old unused environments."""
         if self._holders.pop(replica, None) is not None:
             self.tidy()
 
     def tidy(self) -> None:
-        """Remove what is not held, but for the newest."""
+        """Delete all but the `UNUSED_CACHED_MAX` most recently used environments that are not in use."""
         held = set(self._holders.values()) | {key for key, lock in self._locks.items() if lock.locked()}
         unused = [path for path in self._folder.iterdir() if path.name not in held]
         for path in sorted(unused, key=_used_at, reverse=True)[UNUSED_KEPT_MAX:]:
             self._locks.pop(path.name, None)
             remove_tree(path)
 
-    # --- making one --------------------------------------------------------------------------------------
+    # --- building an environment ---
 
     def _build(self, bundle: Bundle) -> None:
         uv = find_uv()
         if uv is None:
             raise fault(
                 "uv_missing",
-                "It brings Python packages, and this computer has no uv to install them.",
+                "The service needs Python packages, but uv is not installed on this node.",
                 UV_HINT,
             )
         _check_size(bundle)
@@ -167,7 +179,7 @@ class PythonPackages:
         (place / "complete").touch()
 
     def _run_uv(self, uv: str, bundle: Bundle, place: Path) -> None:
-        """Two runs: an empty environment, then the wheels into it."""
+        """Run uv twice: to create an empty environment, and to install the wheels into it."""
         env, house, lock, tmp, before = place / "env", bundle.house, bundle.lock, place / "tmp", list[str]()
         variables = {
             "HOME": str(place / "home"),
@@ -213,7 +225,7 @@ class PythonPackages:
 
 
 def _check_size(bundle: Bundle) -> None:
-    """Every wheel is there, and together they unpack to no more than they may. Raises `EnvironmentFault`."""
+    """Raise `EnvironmentCallError` if a wheel is unreadable or the wheels exceed the unpacked limits."""
     size = files = 0
     for wheel in bundle.wheels:
         try:
@@ -222,15 +234,15 @@ def _check_size(bundle: Bundle) -> None:
                 files += len(archive.infolist())
         except (OSError, zipfile.BadZipFile) as error:
             raise fault(
-                "packages_malformed", f"The wheel {wheel.file} cannot be read: {error}.", "Deploy it anew."
+                "packages_malformed", f"The wheel {wheel.file} cannot be read: {error}.", "Deploy the service again."
             ) from None
         if size > UNPACKED_BYTES_MAX or files > FILES_MAX:
-            message = f"Its packages have more than {UNPACKED_BYTES_MAX} bytes or {FILES_MAX} files."
-            raise fault("packages_too_large", message, "Use fewer or smaller ones.")
+            message = f"The service's Python packages exceed {UNPACKED_BYTES_MAX} bytes or {FILES_MAX} files."
+            raise fault("packages_too_large", message, "Use fewer or smaller packages.")
 
 
 def _run(command: list[str], variables: dict[str, str]) -> None:
-    # A file's size is bound by blocks of 512 bytes; whatever else runs here goes first.
+    # `ulimit -f` counts blocks of 512 bytes. `nice` gives other work on this node priority.
     bounded = f'ulimit -f {UNPACKED_BYTES_MAX // 512}; exec nice -n 10 "$@"'
     try:
         done = subprocess.run(
@@ -249,12 +261,12 @@ def _run(command: list[str], variables: dict[str, str]) -> None:
     if done.returncode != 0:
         raise _failed(
             " ".join((done.stderr or done.stdout).split())[-SAID_CHARS_MAX:]
-            or f"uv ended with {done.returncode}"
+            or f"uv exited with code {done.returncode}"
         )
 
 
 def _failed(why: str) -> EnvironmentFault:
-    return fault("packages_failed", f"Its Python packages could not be installed: {why}.", "Deploy it anew.")
+    return fault("packages_failed", f"The service's Python packages could not be installed: {why}.", "Deploy the service again.")
 
 
 def _used_at(path: Path) -> float:

@@ -1,12 +1,13 @@
-"""The process environment: any program, in a sandbox where there is one, with a bridge beside it.
+"""The process environment: runs any program under a shim, in a sandbox if one is available.
 
-What starts is /bin/sh (which enters the control groups) → bubblewrap → the bridge → the program; without bubblewrap
-/bin/sh → the bridge → the program, and without any sandbox only if the owner of the computer agreed. The bridge owns listener, log and
-notes, so that replicas go on when this program ends, and are found again by process id, boot and start time. A
-replica whose launch was cut off in the middle is killed, not adopted.
+The launch chain is /bin/sh (which joins the cgroups) → bubblewrap → shim → program, or the same without
+bubblewrap. A program runs with no sandbox at all only if the node's owner has consented. The shim owns the
+listener, the log and the status file, so replicas survive the environment server and are found again by pid,
+boot ID and start time. A replica whose launch was interrupted is killed, not adopted.
 
-Modules and containers are replicas of this environment too: a program of our own that runs them (`runner_spec`). Invariant: nothing that
-a service's author wrote reaches it but through the runner's configuration, which the runner understands as data.
+WebAssembly and container replicas also run in this environment, as one of colla's own runner programs
+(`make_runner_spec`). Invariant: input from a service's author reaches a runner only through its
+configuration, which it treats as data.
 """
 
 from __future__ import annotations
@@ -73,9 +74,10 @@ from colla.environments.runtime import (
 from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, not_contained
 from colla.model.service import OUTGOING_USE, HealthCheck, LimitName, Limits, Specification
 
-# -- what the bridge left on disk -----------------------------------------------------------------------------
-# The program itself may have written to these files (it runs beside the bridge with the same rights), so they are opened without
-# following links and only so much is read as a bridge would write.
+# -- files written by the shim --
+#
+# The program has the same privileges as the shim and may have written to these files. They are therefore
+# opened without following links, and reads are bounded by what a shim would write.
 
 
 NOTES_BYTES_MAX: Final = 64 << 10
@@ -83,28 +85,28 @@ SEGMENT_SLACK_BYTES: Final = 16 << 10
 
 
 class Notes(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a bridge has noted so far, put together; see `bridge`."""
+    """The merged entries of a shim's status file. See `shim.main` for the format."""
 
     program: int | None = None
-    """The program's process id as the bridge sees it."""
+    """The program's pid in the shim's PID namespace."""
     port: int | None = None
     listening: str | None = None
     silent: tuple[int, ...] = ()
-    """Ports on which it listens and has not answered in HTTP."""
+    """The ports on which the program listens but has not responded with HTTP."""
     failed: str | None = None
     check: str | None = None
-    """What the command that checks the program found last."""
+    """The last result of the health check command: "" if healthy, or None before the first result."""
     overfull: str | None = None
-    """Why the bridge has ended it: it wrote too much, or what it writes could not be followed."""
+    """Why the shim killed the program: it exceeded a disk quota, or change capture failed."""
     unkept: str = ""
-    """Where in its scratch folder it seems to keep something."""
+    """The place in the scratch directory where the program appears to store data that is not persisted."""
     ended: bool = False
     exited: int | None = None
     signal: int | None = None
 
 
 def read_notes(path: Path) -> Notes:
-    """The notes in the file; those that are incomplete or make no sense are left out."""
+    """Read a shim's status file, ignoring incomplete or invalid entries."""
     facts: dict[str, object] = {}
     for line in _read(path, NOTES_BYTES_MAX).split(b"\n")[:-1]:
         try:
@@ -119,7 +121,7 @@ def read_notes(path: Path) -> Notes:
 
 
 def read_lines(segments: tuple[Path, Path], after: int) -> list[LogLine]:
-    """The lines with a number above `after` that are still kept, in order."""
+    """Return the retained log lines numbered above `after` from both log segments, in order."""
     lines: dict[int, LogLine] = {}
     for segment in segments:
         for raw in _read(segment, LOG_SEGMENT_BYTES_MAX + SEGMENT_SLACK_BYTES).split(b"\n")[:-1]:
@@ -156,13 +158,14 @@ def _read(path: Path, bytes_max: int) -> bytes:
         os.close(fd)
 
 
-# -- what the bridge is told ----------------------------------------------------------------------------------
-# Paths are as the bridge sees them: those of the sandbox where it is inside of one with its program, else this computer's.
+# -- the shim's configuration --
+#
+# Paths are given as the shim sees them: sandbox paths inside bubblewrap, and host paths otherwise.
 
 
 OPEN_FILES: Final = 4096
 SCRATCH_BYTES_MAX: Final = 1 << 30
-"""What a replica may keep in its scratch folder, where it is contained at all."""
+"""The quota of a sandboxed replica's scratch directory."""
 
 HERE: Final = "http://127.0.0.1:{}"
 PROXY: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"), HERE) | {
@@ -170,20 +173,20 @@ PROXY: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_
     "no_proxy": "127.0.0.1,localhost,::1",
     "NODE_USE_ENV_PROXY": "1",
 }
-"""How programs are told of a proxy; Node.js looks only where it is asked to."""
+"""The variables that announce the egress proxy. Node.js uses them only with NODE_USE_ENV_PROXY."""
 
 
 class Inherited(msgspec.Struct, frozen=True):
-    """The descriptors that the bridge begins with."""
+    """The file descriptors that the shim inherits."""
 
     listener: int
     status: int
     logs: tuple[int, ...]
     control: int
     group: dict[str, Any] | None
-    """See `Group.freezing`."""
+    """The cgroup freezer's descriptors and values, from `ReplicaCgroup.open_freezer`."""
     kept: tuple[int, ...] = ()
-    """The follower's listener, and the lock of the kept folders."""
+    """The capture sidecar's listening socket and the lock on the volume directory."""
 
 
 def bridge_config(
@@ -193,7 +196,11 @@ def bridge_config(
     packages: Path | None,
     containment: Bubblewrap | Landlock | None,
 ) -> dict[str, Any]:
-    """The configuration of one replica's bridge; `packages` are those that the service brought, on this computer."""
+    """Build the JSON configuration of a replica's shim.
+
+    Args:
+        packages: The host path of the service's virtual environment, if it has one.
+    """
     artifact, health = check_artifact(spec.artifact), spec.specification.health
     inside = isinstance(containment, Bubblewrap)
     env = _variables(spec, place, packages, containment)
@@ -234,7 +241,7 @@ def bridge_config(
 
 
 def _tell_of_kept(config: dict[str, Any], folders: KeptFolders, inherited: Inherited) -> None:
-    """See `bridge.main.Keeping`."""
+    """Add the settings for a stateful replica, which the shim's `ShimVolumeWorkload` reads."""
     config |= {"kept": folders.told, "kept_files": inherited.kept}
     config["env"][DATA_VARIABLE] = folders.seen(folders.places[0])
     if APP in folders.tops:
@@ -249,7 +256,7 @@ def _tell_of_kept(config: dict[str, Any], folders: KeptFolders, inherited: Inher
 
 
 def _own_port(spec: ReplicaSpec) -> int:
-    """In a network of its own a service may say `PORT` itself."""
+    """Return the port for a sandboxed program, which may choose its `PORT` in its private network."""
     said = spec.specification.env.get("PORT", "")
     return int(said) if re.fullmatch("[0-9]{4,5}", said) and 1024 <= int(said) < 65536 else sandbox.PORT
 
@@ -281,7 +288,7 @@ def _variables(
 
 
 def _ways(spec: ReplicaSpec, containment: Bubblewrap | Landlock | None) -> list[dict[str, Any]]:
-    """See `bridge.ways`."""
+    """Return the configuration of each of the shim's `OutboundPort`s."""
     access, ways = spec.group, []
     if access is None:
         return []
@@ -309,12 +316,12 @@ def _door(socket: str, inside: bool) -> str:
 
 
 NOTES_POLL_S: Final = 0.005
-"""How often a starting replica's notes are read."""
+"""The interval at which a starting replica's status file is read."""
 UNKEPT_POLL_S: Final = 10.0
 LAID_POLL_S: Final = 0.05
 EXEC_PIECE_BYTES: Final = 16 << 10
 TRAILER_BYTES_MAX: Final = 8
-"""A zero byte, an exit code, a line's end: kept back until it is clear that nothing follows."""
+"""The size of the trailer (zero byte, exit code, newline), which is held back until the stream ends."""
 CODE: Final = re.compile(rb"-?\d{1,3}")
 LAUNCH_ERRORS: Final = "launch.err"
 
@@ -325,9 +332,9 @@ LASTING: Final = re.compile(r"~/.*|.*\.(db3?|sqlite3?)")
 
 
 def _unkept(scratch: Path) -> tuple[str, ...]:
-    """What has grown in a scratch folder: all in its home but caches, and databases anywhere. No link is followed."""
+    """List a few scratch files that look persistent: databases, and home files other than caches."""
     found, left = [], UNKEPT_LOOKED_AT_MAX
-    with suppress(OSError, RecursionError):  # It has ended meanwhile, or hides what it has.
+    with suppress(OSError, RecursionError):  # The replica has exited meanwhile, or made its files unreadable.
         for folder, folders, names, fd in os.fwalk(scratch):
             shown = re.sub("^/home", "~", folder.removeprefix(str(scratch)))
             folders[:] = [name for name in sorted(folders) if not PASSING.search(f"/{name}")]
@@ -343,14 +350,16 @@ def _unkept(scratch: Path) -> tuple[str, ...]:
 
 
 class Handle(msgspec.Struct, frozen=True, kw_only=True):
-    """What finds a replica again: the outer process and the bridge (the same one without a sandbox)."""
+    """Identifies a replica's processes: the outermost one and the shim, which are equal without
+    bubblewrap.
+    """
 
     outer: Identity
     bridge: Identity
 
 
 class ProcessReplica:
-    """One program with its bridge."""
+    """A running replica of the process environment: one program and its shim."""
 
     def __init__(
         self,
@@ -369,15 +378,17 @@ class ProcessReplica:
         self._processes = handle
         self._group = group
         self._child = child
-        """The outer process where it is our own child and has to be waited for; None after a recovery."""
+        """The outer process if this server started it and must reap it, or None after a recovery."""
         self._release = release
-        """Gives back what is shared with other replicas, once this one has ended."""
+        """Releases the resources shared with other replicas, after this one has exited."""
         self._stop_requested = False
         self._watched = "memory_bytes" in limits and not group.bounds_memory()
         self._took_too_much = False
 
     async def until_listening(self) -> None:
-        """By the bridge's notes. With LISTEN_FDS the listener is there from the start, as systemd has it."""
+        """Wait until the shim reports that the program listens or, with socket activation, that it
+        started.
+        """
         inherits = self._spec.listen == "fds"
         await self._until_note(lambda notes: (notes.program if inherits else notes.listening) is not None)
 
@@ -423,10 +434,10 @@ class ProcessReplica:
                 reason="out_of_memory",
                 code=notes.exited,
                 signal=notes.signal,
-                message="It needed more memory than it may have.",
+                message="It needed more memory than its limit allows.",
             )
         if notes.overfull is not None:
-            message = f"It was ended, since {notes.overfull}."
+            message = f"It was killed because {notes.overfull}."
             return Exit(reason="killed", code=notes.exited, signal=notes.signal, message=message)
         if notes.failed is not None:
             return Exit(reason="not_started", message=f"It could not be started: {notes.failed}")
@@ -434,16 +445,16 @@ class ProcessReplica:
             return Exit(reason="stopped", code=notes.exited, signal=notes.signal)
         if notes.program is None:
             return Exit(
-                reason="not_started", message=f"The sandbox could not be made: {self._launch_error()}"
+                reason="not_started", message=f"The sandbox could not be started: {self._launch_error()}"
             )
         if not notes.ended and self._child is None:
-            return Exit(reason="lost", message="It ended while nobody watched, with its computer perhaps.")
+            return Exit(reason="lost", message="It exited without recording a status, possibly because the node went down.")
         if not notes.ended:
-            return Exit(reason="killed", message="Its bridge was killed from outside.")
+            return Exit(reason="killed", message="Its shim process was killed from outside colla.")
         if notes.signal is not None:
             name = signals.Signals(notes.signal).name
-            return Exit(reason="killed", signal=notes.signal, message=f"It was ended by {name}.")
-        return Exit(reason="exited", code=notes.exited, message=f"It ended with code {notes.exited}.")
+            return Exit(reason="killed", signal=notes.signal, message=f"It was killed by {name}.")
+        return Exit(reason="exited", code=notes.exited, message=f"It exited with code {notes.exited}.")
 
     def _launch_error(self) -> str:
         try:
@@ -457,11 +468,11 @@ class ProcessReplica:
         self._stop_requested = True
         bridge_process = self._processes.bridge
         if self._spec.kept and read_notes(self._place.status).program is None:
-            await self._kill()  # Its data are still being laid.
+            await self._kill()  # The volume is still being materialized.
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                # Before that note the bridge would not pass the signal on.
+                # The shim forwards signals only after it has recorded the program's start.
                 ready = asyncio.ensure_future(self._until_note(lambda notes: notes.program is not None))
                 ended = asyncio.ensure_future(until_ended(bridge_process))
                 try:
@@ -474,14 +485,14 @@ class ProcessReplica:
                     ready.cancel()
                     ended.cancel()
         if self._spec.kept and bridge_process.lives():
-            # The grace was the program's: its last batch is sent all the same.
+            # The grace period applied to the program. The final batch is still sent.
             with suppress(TimeoutError, ProcessLookupError):
                 os.kill(bridge_process.pid, signals.SIGALRM)
                 await asyncio.wait_for(until_ended(bridge_process), LAST_BATCH_S_MAX)
         await self._kill()
 
     async def _kill(self) -> None:
-        """Whatever is left of it. In a sandbox everything ends with the bridge, its first process."""
+        """Kill all remaining processes. In bubblewrap, they die with the shim, which is PID 1."""
         await asyncio.to_thread(self._kill_now)
 
     def _kill_now(self) -> None:
@@ -495,7 +506,7 @@ class ProcessReplica:
             kill_tree(self._processes.outer)
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """The bridge passes it on."""
+        """Send a signal to the shim, which forwards it to the program."""
         if self._processes.bridge.lives():
             with suppress(ProcessLookupError):
                 os.kill(self._processes.bridge.pid, signals.Signals[signal])
@@ -504,18 +515,18 @@ class ProcessReplica:
         try:
             reader, writer = await asyncio.open_unix_connection(self._place.control)
         except OSError as error:
-            raise fault("exec_failed", f"The replica takes no commands: {error.strerror}.") from None
+            raise fault("exec_failed", f"The replica does not accept commands: {error.strerror}.") from None
         writer.write(msgspec.json.encode(request) + b"\n")
         return reader, writer
 
     async def freeze(self, request: FreezeRequest) -> AsyncIterator[Frozen]:
-        """By the bridge, which lets it go on whatever becomes of us."""
+        """Freeze the program through the shim, which thaws it even if this server dies."""
         reader, writer = await self._ask_bridge({"freeze_s": request.for_s})
         try:
             if not await reader.readline():
                 raise fault(
                     "freeze_failed",
-                    "Its program does not stand still, or is held still by another caller.",
+                    "The program could not be frozen in time, or another caller has already frozen it.",
                     retryable=True,
                 )
             yield Frozen(still=True)
@@ -525,7 +536,7 @@ class ProcessReplica:
             writer.close()
 
     async def exec(self, request: ExecRequest) -> AsyncIterator[ExecOutput]:
-        """By the bridge, which sends what the command writes and last its code behind a zero byte."""
+        """Run a command through the shim, and yield its output and finally its exit code."""
         reader, writer = await self._ask_bridge({"command": request.command, "timeout_s": request.timeout_s})
         try:
             decoder = codecs.getincrementaldecoder("utf-8")("replace")
@@ -539,24 +550,24 @@ class ProcessReplica:
             code = held.removeprefix(b"\0").strip()
             if not CODE.fullmatch(code):
                 raise fault(
-                    "exec_failed", "It was cut off: too many commands run at once, or the replica ended."
+                    "exec_failed", "The command was interrupted: too many commands are running, or the replica exited."
                 )
             yield ExecOutput(text=decoder.decode(b"", final=True), code=int(code))
         finally:
             writer.close()
 
     async def check_problem(self) -> str:
-        """As the bridge noted it, which runs the command."""
+        """Return the last result of the health check command that the shim runs, or "" if it passed."""
         found = read_notes(self._place.status).check
-        return "the command that checks it has not ended yet" if found is None else found
+        return "the health check command has not finished yet" if found is None else found
 
     def why_not_listening(self) -> str:
         notes = read_notes(self._place.status)
         if notes.program is None:
-            return "it did not even start"
+            return "the program did not start"
         if notes.silent:
-            return f"it listens on port {', '.join(map(str, notes.silent[:8]))} and does not answer in HTTP"
-        return f"nothing listens, neither on $PORT ({notes.port}) nor elsewhere"
+            return f"it listens on port {', '.join(map(str, notes.silent[:8]))} but does not answer in HTTP"
+        return f"nothing listens on $PORT ({notes.port}) or on any other port"
 
     def stats(self) -> ReplicaStats:
         cpu, memory = self._group.usage()
@@ -582,25 +593,31 @@ class ProcessReplica:
 
 
 INFO_TIMEOUT_S: Final = 10.0
-"""How long bubblewrap may take to say which process the bridge became."""
+"""How long bubblewrap may take to report the shim's pid."""
 INFO_BYTES_MAX: Final = 4096
 COMMAND_BYTES_MAX: Final = 64 << 10
 OOM_SCORE: Final = 400
-"""When memory runs out the kernel shall end a service rather than the owner's own programs."""
+"""Makes the OOM killer prefer a service to the owner's own programs."""
 ENTER: Final = (
     'for file in $COLLA_GROUPS; do echo 0 > "$file" || exit 126; done; unset COLLA_GROUPS; '
     f'if [ -w /proc/self/oom_score_adj ]; then echo {OOM_SCORE} > /proc/self/oom_score_adj; fi; exec "$@"'
 )
-"""For /bin/sh: enter the control groups, then become the rest of the chain."""
+"""A /bin/sh script that joins the cgroups and then executes its arguments."""
 
 
 class ProcessDriver:
-    """Runs programs; see `Driver`."""
+    """The `EnvironmentDriver` that runs native programs."""
 
     def __init__(
         self, instance: str, folder: RuntimeFolder, isolation: str = "auto", open_files: int = OPEN_FILES
     ) -> None:
-        """`isolation` is auto, none, or bubblewrap or landlock where nothing else will do. Raises `EnvironmentFault`."""
+        """Probe this node's sandbox and cgroups.
+
+        Args:
+            isolation: `auto`, `none`, or `bubblewrap` or `landlock` to require that sandbox.
+        Raises:
+            EnvironmentCallError: The required sandbox is unavailable.
+        """
         found, why_not = find_containment(folder.path, isolation)
         self._bubblewrap = found if isinstance(found, Bubblewrap) else None
         self._landlock = found if isinstance(found, Landlock) else None
@@ -634,7 +651,7 @@ class ProcessDriver:
                 "exec",
                 *(("freeze", "capture") if sys.platform == "linux" else ()),
             ),
-            needs_consent="" if found else f"programs would run without a sandbox, since {why_not}",
+            needs_consent="" if found else f"programs would run without a sandbox because {why_not}",
             not_contained=not_contained(found, limits),
         )
 
@@ -643,20 +660,20 @@ class ProcessDriver:
         command = spec.specification.command
         if not command:
             what = spec.specification.name
-            raise fault("command_missing", f"Nobody said what to run for {what}.", "Give a command.")
+            raise fault("command_missing", f"The service {what} has no command.", "Specify the command to run.")
         check_words(command, spec.variables)
         if spec.kept:
             KeptFolders(spec, self._bubblewrap is not None).check()
         if self._landlock is not None and spec.listen == "unix":
             raise fault(
                 "not_supported",
-                "Without bubblewrap a program has no Unix sockets of its own.",
+                "A program cannot listen on a Unix socket without bubblewrap.",
                 "Listen on $PORT.",
             )
         if self.info.needs_consent and not allow_unsandboxed:
             raise fault(
                 "consent_needed",
-                f"The owner of this computer has not agreed that {self.info.needs_consent}.",
+                f"The owner of this node has not consented to run the service: {self.info.needs_consent}.",
                 "Install bubblewrap, or allow programs without a sandbox.",
             )
 
@@ -670,28 +687,32 @@ class ProcessDriver:
             if not self._packages.made(bundle):
                 yield PrepareProgress(doing=f"installing {len(bundle.wheels)} Python packages")
             await self._packages.make(bundle)
-            await asyncio.to_thread(self._packages.tidy)  # No replica may follow.
+            # Evict now, because no replica may be started afterward.
+            await asyncio.to_thread(self._packages.tidy)
         yield last
 
     async def close(self) -> None:
-        """Nothing runs beside the replicas."""
+        """Do nothing, because this driver has no helper processes."""
 
     def logs(self, place: Place, after: int) -> list[LogLine]:
         return read_lines(place.logs, after)
 
     async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> ProcessReplica | None:
-        """Also one that ended meanwhile: its notes tell how. Without a handle its launch was cut off."""
+        """Recover a replica from its handle, even if it has exited.
+
+        Return None if its launch was interrupted.
+        """
         try:
             found = msgspec.json.decode(handle, type=Handle)
         except msgspec.DecodeError:
             return None
-        with suppress(EnvironmentFault):  # Files that are gone are no reason to lose what runs.
+        with suppress(EnvironmentFault):  # A missing artifact is no reason to lose a running replica.
             self._hold(spec)
         group, release = self._groups.group(_group_name(spec.replica)), self._releaser(spec)
         return ProcessReplica(spec, place, found, group, self._limits(spec), None, release)
 
     def _hold(self, spec: ReplicaSpec) -> Bundle | None:
-        """The packages that the replica needs; they stay until it has ended. Raises `EnvironmentFault`."""
+        """Pin and return the Python packages that the replica needs. Raises `EnvironmentCallError`."""
         bundle = self._packages.bundle(check_artifact(spec.artifact))
         if bundle is not None:
             self._packages.hold(spec.replica, bundle)
@@ -701,7 +722,9 @@ class ProcessDriver:
         return partial(self._packages.release, spec.replica)
 
     async def abandon(self, place: Place) -> None:
-        """The bridge carries the replica's id in its command line, so that it is found without any record."""
+        """Kill a replica's leftover processes, which are found by the replica ID in the shim's
+        command line.
+        """
         await asyncio.to_thread(self._abandon_now, place.path.name)
 
     def _abandon_now(self, replica: str) -> None:
@@ -744,7 +767,7 @@ class ProcessDriver:
     def _spawn(
         self, spec: ReplicaSpec, place: Place, group: Group, packages: Path | None
     ) -> tuple[subprocess.Popen[bytes], int]:
-        """Start the chain; its outer process and the bridge's process id. Raises `OSError`."""
+        """Start the launch chain, and return its outer process and the shim's pid. Raises `OSError`."""
         with ExitStack() as held:
             listener = held.enter_context(place.listen())
             control = held.enter_context(listen_on(place.control))
@@ -802,13 +825,13 @@ class ProcessDriver:
                 kill_tree(_identity(child.pid))
                 child.wait()
                 reason = (place.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
-                raise OSError(reason or "bubblewrap said nothing") from None
+                raise OSError(reason or "bubblewrap failed without an error message") from None
 
 
 def _limits_that_hold(
     containment: Bubblewrap | Landlock | None, groups: ControlGroups
 ) -> tuple[LimitName, ...]:
-    """By control groups; where those are missing, by what a contained program cannot get around."""
+    """Return the limits that cgroups enforce, plus those that the sandbox enforces without cgroups."""
     limits = set(groups.limits)
     if isinstance(containment, Bubblewrap) and containment.counts_processes:
         limits.add("processes")
@@ -818,17 +841,17 @@ def _limits_that_hold(
 
 
 def check_words(command: tuple[str, ...], variables: dict[str, str]) -> None:
-    """Raise `EnvironmentFault` when no program could be started with them."""
+    """Raise `EnvironmentCallError` if the command or variables are too long or have invalid characters."""
     texts = [*command, *variables, *variables.values()]
     if sum(map(len, texts)) > COMMAND_BYTES_MAX:
-        message = f"Command and environment exceed {COMMAND_BYTES_MAX} bytes."
-        raise fault("command_too_long", message, "Use files.")
+        message = f"The command and environment variables exceed {COMMAND_BYTES_MAX} bytes."
+        raise fault("command_too_long", message, "Put large values in files.")
     if any("\0" in text for text in texts) or any("=" in name or not name for name in variables):
-        raise fault("command_malformed", "Command and environment must not have NUL, nor names '='.")
+        raise fault("command_malformed", "The command and environment variables must not contain NUL, and variable names must not be empty or contain '='.")
 
 
 def _config_file(place: Place) -> IO[bytes]:
-    """What the bridge reads, secrets included: in memory, where the system has such files."""
+    """Create a file for the shim's configuration, in memory if possible because it contains secrets."""
     if hasattr(os, "memfd_create"):
         return os.fdopen(os.memfd_create("bridge"), "w+b")
     return tempfile.TemporaryFile(dir=place.path)
@@ -839,12 +862,12 @@ def _group_name(replica: str) -> str:
 
 
 def _identity(pid: int) -> Identity:
-    """Who that is; one that lives no more for a process that has ended already."""
+    """Return the identity of a process, or a placeholder that is never alive if it has already exited."""
     return Identity.of(pid) or Identity(pid, "", "")
 
 
 def _open_fresh(held: ExitStack, path: Path) -> int:
-    """An empty file for appending, closed with `held`."""
+    """Create or truncate a file, and return a descriptor that is closed with `stack`."""
     flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(path, flags, 0o600)
     held.callback(os.close, fd)
@@ -852,7 +875,7 @@ def _open_fresh(held: ExitStack, path: Path) -> int:
 
 
 def _read_bridge_pid(fd: int) -> int:
-    """What bubblewrap says on its --info-fd. Raises `OSError` when it failed or takes too long."""
+    """Read the shim's pid from bubblewrap's --info-fd. Raises `OSError` on failure or timeout."""
     data = b""
     while select.select([fd], [], [], INFO_TIMEOUT_S)[0]:
         chunk = os.read(fd, INFO_BYTES_MAX)
@@ -866,13 +889,16 @@ def _read_bridge_pid(fd: int) -> int:
 
 
 class BubblewrapInfo(msgspec.Struct, rename="kebab"):
-    """The part of bubblewrap's information that matters."""
+    """The part of bubblewrap's --info-fd output that colla uses."""
 
     child_pid: int
 
 
 def runner_spec(spec: ReplicaSpec, module: str, env: dict[str, str], limits: Limits) -> ReplicaSpec:
-    """What runs the runner `module` for the replica. No command of the author's, no door, no way out."""
+    """Build the spec that runs one of colla's runner modules for a replica in the process environment.
+
+    The runner gets none of the author's commands, no workload API and no outbound routes.
+    """
     specification = Specification(
         name=spec.specification.name,
         environment="process",

@@ -1,13 +1,14 @@
-"""The program that all built-in environments share: it serves the protocol and keeps the replicas' records.
+"""The environment server that all built-in environments share: serves the protocol and tracks replicas.
 
-Owns the runtime folder (by its lock) and every replica in it. What a kind of environment adds is a `Driver`, which launches, and a
-`Running`, which is one replica; both know nothing of HTTP, events or records.
+The server owns its runtime directory, by holding its lock, and every replica in it. Each kind of environment
+supplies an `EnvironmentDriver`, which launches replicas, and a `RunningReplica`. Neither knows about HTTP,
+events or records.
 
-A replica is starting → ready ⇄ unhealthy → exited, with stopping before the end where somebody asked for it. Nothing is ever
-restarted here: whether and when is the executor's decision. The record on disk is written before each event is told, so that a
-program that comes back tells the same story. When it starts it finds the replicas that an earlier program left: those that still run
-are adopted, the others are reported as ended. When it is ended by a signal, or killed, replicas go on if their kind can; only the call
-`shut_down` stops them.
+A replica goes through starting → ready ⇄ unhealthy → exited, with stopping before the exit if a stop was
+requested. The server never restarts a replica; that is the executor's decision. A replica's record is written
+before each event is emitted, so a restarted server reports the same history. At startup the server adopts the
+replicas that still run and reports the others as exited. If the server is signaled or killed, replicas keep
+running where their kind allows it. Only the `shut_down` call stops them.
 """
 
 from __future__ import annotations
@@ -86,72 +87,85 @@ from colla.http_head import probe
 from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
 
-# -- what a kind of environment adds --------------------------------------------------------------------------
+# -- interfaces that each kind of environment implements --
 
 
 class Running(Protocol):
-    """One replica that was launched, or found again."""
+    """A driver's handle on one replica that it has launched or adopted."""
 
     @property
     def handle(self) -> str:
-        """Opaque text that is enough to find it again after a restart of the program."""
+        """An opaque string with which the driver can find the replica after the server restarts."""
 
     @property
     def limits_enforced(self) -> tuple[LimitName, ...]:
-        """The limits that hold for it."""
+        """The names of the limits that are enforced for this replica."""
 
     async def until_listening(self) -> None:
-        """Return once its endpoint accepts connections. Cancelled when its start period is over."""
+        """Wait until the replica's endpoint accepts connections.
+
+        This is canceled when the start period ends.
+        """
 
     async def until_exit(self) -> Exit:
-        """Return once nothing of it runs any more, with all that it held given back."""
+        """Wait until all of the replica's processes have exited and its resources are released."""
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Ask it to end, and end it by force after the grace. Returns when nothing of it runs."""
+        """Signal the replica, kill it after `grace_s` seconds, and return once all its processes have
+        exited.
+        """
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """Send its program a signal (capability `signal`)."""
+        """Send a signal to the replica's program (capability `signal`)."""
 
     async def check_problem(self) -> str:
-        """What the command that checks its health finds, or found last; empty when healthy (capability `check_command`)."""
+        """Return why the health check command last failed, or "" if it passed (capability
+        `check_command`).
+        """
 
     def why_not_listening(self) -> str:
-        """What can be said about a program that does not answer; may be empty."""
+        """Return a diagnosis of why the program is not accepting connections, or "" if there is none."""
 
     def stats(self) -> ReplicaStats:
-        """What it uses now."""
+        """Return the replica's current resource usage."""
 
 
 @runtime_checkable
 class Executing(Protocol):
-    """A `Running` beside whose program commands can be run (capability `exec`)."""
+    """A `RunningReplica` that can run commands beside its program (capability `exec`)."""
 
     def exec(self, request: ExecRequest) -> AsyncIterator[ExecOutput]:
-        """What the command writes, then its code. Closing the iterator ends it. Raises `EnvironmentFault`."""
+        """Run a command, and yield its output and finally its exit code.
+
+        Closing the iterator kills the command. Raises `EnvironmentCallError`.
+        """
 
 
 @runtime_checkable
 class Freezing(Protocol):
-    """A `Running` whose program can be held still (capability `freeze`)."""
+    """A `RunningReplica` whose program can be frozen (capability `freeze`)."""
 
     def freeze(self, request: FreezeRequest) -> AsyncIterator[Frozen]:
-        """Tells when it is still, and when that is over. Closing the iterator lets it go on. Raises `EnvironmentFault`."""
+        """Freeze the program, and yield a status when it is frozen and another when it has resumed.
+
+        Closing the iterator thaws the program early. Raises `EnvironmentCallError`.
+        """
 
 
 @runtime_checkable
 class Followed(Protocol):
-    """A `Running` that has a follower on `Place.follower` if it keeps something (capability `follow`)."""
+    """A `RunningReplica` that runs a capture sidecar if it has a volume (capability `follow`)."""
 
     async def until_laid(self) -> None:
-        """Return once what it keeps is laid: its start period begins only then."""
+        """Wait until the volume's files are on disk. The replica's start period begins only then."""
 
 
 @runtime_checkable
 class Measured(Protocol):
-    """A `Running` whose scratch folder is looked at."""
+    """A `RunningReplica` whose scratch directory is scanned for data that should be in a volume."""
 
     async def until_unkept(self) -> str:
-        """Return once its program seems to keep something there: `ReplicaWroteUnkept.folder`."""
+        """Wait until the program appears to store data outside its volume, and return that directory."""
 
 
 make_builtin_info: Final = partial(
@@ -164,76 +178,84 @@ make_builtin_info: Final = partial(
 
 
 class Driver(Protocol):
-    """One kind of environment."""
+    """The part of an environment server that is specific to one kind of environment."""
 
     @property
     def info(self) -> EnvironmentInfo:
-        """What it is and what really works here."""
+        """The environment's description, with the capabilities that work on this node."""
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
-        """Raise `EnvironmentFault` if it would not run this here."""
+        """Raise `EnvironmentCallError` if this driver cannot run the replica on this node."""
 
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Make ready what a start needs."""
+        """Prepare the artifact at this path for running, and yield progress updates."""
 
     async def launch(self, spec: ReplicaSpec, place: Place) -> Running:
-        """Start it; its endpoint is `place.endpoint`. Raises `EnvironmentFault` with nothing left behind."""
+        """Start a replica that serves on `paths.endpoint`.
+
+        Raises:
+            EnvironmentCallError: The launch failed. Nothing is left running.
+        """
 
     async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> Running | None:
-        """Find what an earlier program launched, also if it has ended meanwhile; None if it cannot."""
+        """Recover a replica that an earlier server launched, even if it has exited.
+
+        Return None if impossible.
+        """
 
     async def abandon(self, place: Place) -> None:
-        """Kill whatever an earlier program launched there, if anything."""
+        """Kill any processes that an earlier server launched for the replica at these paths."""
 
     async def close(self) -> None:
-        """Nothing runs any more and nothing will: end what ran beside the replicas, if anything."""
+        """Stop the driver's helper processes. This is called after the last replica has stopped."""
 
     def logs(self, place: Place, after: int) -> list[LogLine]:
-        """Its lines with a number above `after` that are still kept, in order."""
+        """Return the replica's retained log lines numbered above `after`, in order."""
 
 
-# -- does a replica answer: one HTTP request over its socket, as little of HTTP as that takes (RFC 9112) --------
+# -- health probes: a minimal HTTP request over the replica's socket (RFC 9112) --
 
 
 HEALTHY_BELOW: Final = 400
 KEPT_S: Final = 0.1
-"""A connection that is open for so long is kept."""
+"""A TCP probe passes if its connection stays open for this many seconds."""
 _PATH = re.compile(r"/[!-~]{0,2000}")
 
 
 def check_health_check(health: HealthCheck) -> None:
-    """Raise `EnvironmentFault` when the check makes no sense."""
+    """Raise `EnvironmentCallError` if the health check's settings are invalid."""
     if health.path and not _PATH.fullmatch(health.path):
         raise fault(
-            "health_path_malformed", f"{health.path!r} is no path to ask for.", "It begins with a slash."
+            "health_path_malformed", f"{health.path!r} is not a valid health check path.", "The path must begin with a slash."
         )
     if sum((bool(health.path), health.tcp, bool(health.command))) > 1:
         raise fault(
-            "health_check_malformed", "A health check is one of path, tcp and command.", "Choose one."
+            "health_check_malformed", "A health check may set only one of path, tcp and command.", "Choose one."
         )
     if min(health.interval_s, health.timeout_s, health.start_period_s, health.failures_max) <= 0:
-        raise fault("health_check_malformed", "The numbers of a health check are above zero.")
+        raise fault("health_check_malformed", "The interval, timeout, start period and retries of a health check must be greater than zero.")
 
 
 async def problem_of(socket: Path, path: str, timeout_s: float) -> str:
-    """Empty when the replica is healthy, otherwise what is wrong with it."""
+    """Send `GET path` to a Unix socket. Return "" if the status is below 400, or else what went wrong."""
     try:
         async with asyncio.timeout(timeout_s):
             connect = asyncio.open_unix_connection(str(socket))
             status = await probe(connect, path, ("Host", "localhost"), ("User-Agent", "colla-health"))
     except TimeoutError:
-        return f"no answer to GET {path} within {timeout_s:g} s"
+        return f"no response to GET {path} within {timeout_s:g} s"
     except (OSError, ValueError) as error:
         return f"GET {path} failed: {error}"
     if status is None:
         return f"GET {path} was not answered in HTTP"
-    return "" if status < HEALTHY_BELOW else f"GET {path} was answered with {status}"
+    return "" if status < HEALTHY_BELOW else f"GET {path} returned status {int(status[1])}"
 
 
 async def problem_of_connecting(socket: Path, timeout_s: float) -> str:
-    """Empty when a connection is taken and kept for a moment, otherwise what is wrong.
+    """Connect to a Unix socket. Return "" if the connection stays open briefly, or else what went wrong.
 
-    What stands before a program takes every connection, and drops it when the program does not listen.
+    Connecting alone proves nothing: the shim accepts every connection, and drops it if the program is not
+    listening.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -244,11 +266,11 @@ async def problem_of_connecting(socket: Path, timeout_s: float) -> str:
         return f"no connection: {error}"
     try:
         async with asyncio.timeout(KEPT_S):
-            return "" if await reader.read(1) else "connections are closed at once"
+            return "" if await reader.read(1) else "connections are closed immediately"
     except TimeoutError:
         return ""
     except OSError as error:
-        return f"the connection broke at once: {error}"
+        return f"the connection failed immediately: {error}"
     finally:
         writer.close()
 
@@ -257,14 +279,14 @@ async def problem_of_connecting(socket: Path, timeout_s: float) -> str:
 
 
 NEVER_LISTENED_GRACE_S: Final = 2.0
-"""What a program gets to end itself when it did not answer within its start period."""
+"""The stop grace period for a program that did not become ready within its start period."""
 FIRST_CHECKS_S: Final = 0.02
-"""Between health checks until the first one succeeds."""
+"""The interval between health checks until the first one passes."""
 EXIT_LINE_CHARS_MAX: Final = 1000
 
 
 class EventLog:
-    """The newest events, numbered within this program's life; listeners get them from any number on."""
+    """A bounded log of replica events, numbered within one run of the server, that clients can replay."""
 
     def __init__(self, instance: str) -> None:
         self.instance = instance
@@ -273,18 +295,18 @@ class EventLog:
         self._news = asyncio.Event()
 
     def tell(self, make: Callable[..., EnvironmentEvent]) -> None:
-        """Append the event that `make` builds from `instance`, `number` and `at`."""
+        """Append the event that `make` builds from `instance`, `number` and `at`, and wake the readers."""
         self._number += 1
         self._events.append(make(instance=self.instance, number=self._number, at=time.time()))
         self._news.set()
         self._news = asyncio.Event()
 
     def after(self, number: int) -> list[EnvironmentEvent]:
-        """Those with a higher number that are still kept."""
+        """Return the retained events whose number is greater than `number`."""
         return [event for event in self._events if event.number > number]
 
     async def follow(self, number: int, quiet_s: float) -> AsyncIterator[EnvironmentEvent | None]:
-        """All after `number`, for ever; None whenever nothing happened for `quiet_s`."""
+        """Yield all events after `number` indefinitely, and None after each `quiet_s` seconds without one."""
         while True:
             news = self._news
             for event in self.after(number):
@@ -298,7 +320,7 @@ class EventLog:
 
 
 class Replica:
-    """One replica from its launch to its deletion. Made by `launch` or `adopt`."""
+    """The server's state for one replica, from its launch or adoption until its deletion."""
 
     def __init__(
         self, driver: Driver, place: Place, record: Record, running: Running | None, events: EventLog
@@ -312,22 +334,26 @@ class Replica:
         self._ended = asyncio.Event()
         self._stopping = False
         self._exit_because: Exit | None = None
-        """Why this program itself ended the replica, where it did."""
+        """The reason to report if the server itself stopped the replica."""
         self._life: asyncio.Task[None] | None = None
         self._giving_up: asyncio.Task[None] | None = None
 
     def begin(self, recovered: bool) -> None:
-        """Watch over it from now on; a replica that has ended already is only remembered."""
+        """Start monitoring the replica's health and exit.
+
+        A replica that has already exited is only listed.
+        """
         if self._running is None:
             self._ended.set()
             return
         self._tell(ReplicaStarted, recovered=recovered)
         self._life = asyncio.create_task(self._live(self._running))
 
-    # --- what is known -----------------------------------------------------------------------------------
+    # --- status ---
 
     @property
     def phase(self) -> Phase:
+        """The replica's lifecycle phase, derived from its record and its last health checks."""
         if self.record.exit is not None:
             return "exited"
         if self._stopping:
@@ -338,7 +364,7 @@ class Replica:
 
     @property
     def running(self) -> Running | None:
-        """The driver's side of it, until it has ended."""
+        """The driver's handle on the replica, or None after it has exited."""
         return None if self.record.exit is not None else self._running
 
     @property
@@ -358,12 +384,12 @@ class Replica:
         )
 
     async def until_ended(self, timeout_s: float | None) -> None:
-        """Return when it has ended or the time is over."""
+        """Wait until the replica has exited or `timeout_s` seconds have passed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._ended.wait()
 
-    # --- what happens ------------------------------------------------------------------------------------
+    # --- monitoring ---
 
     async def _live(self, running: Running) -> None:
         watches = [asyncio.create_task(watch(running)) for watch in (self._watch_health, self._watch_scratch)]
@@ -374,7 +400,7 @@ class Replica:
                 watch.cancel()
             for problem in await asyncio.gather(*watches, return_exceptions=True):
                 if isinstance(problem, Exception):
-                    complain(f"checking {self.record.spec.replica} failed: {problem!r}")
+                    complain(f"monitoring replica {self.record.spec.replica} failed: {problem!r}")
         await self._end(exit)
 
     async def _watch_scratch(self, running: Running) -> None:
@@ -389,11 +415,11 @@ class Replica:
         exit = msgspec.structs.replace(
             exit, last_lines=tuple(line.text[:EXIT_LINE_CHARS_MAX] for line in lines)
         )
-        # First the promise that nothing is left, then the news. A disk that fails must not keep the news back.
+        # Clean up before emitting the exit event, but do not let a disk error suppress the event.
         try:
             await asyncio.to_thread(self.place.clear_scratch)
         except OSError as error:
-            complain(f"cannot remove what {self.record.spec.replica} left: {error}")
+            complain(f"cannot remove the scratch files of replica {self.record.spec.replica}: {error}")
         self._remember(exit=exit)
         self._tell(ReplicaExited, exit=exit)
         self._ended.set()
@@ -413,7 +439,7 @@ class Replica:
                 reason = self._unhealthy_because or running.why_not_listening()
                 message = f"It was not ready within {check.start_period_s:g} s: {reason}."
                 self._exit_because = Exit(reason="never_listened", message=message)
-                # A task of its own, since this one is cancelled as soon as the program has ended.
+                # Use a separate task, because this one is canceled as soon as the program exits.
                 self._giving_up = asyncio.create_task(running.stop("SIGTERM", NEVER_LISTENED_GRACE_S))
                 return
             self._unhealthy_because = ""
@@ -423,7 +449,7 @@ class Replica:
             await self._keep_checking(running, check)
 
     async def _keep_checking(self, running: Running, check: HealthCheck) -> None:
-        """Until its health has changed once."""
+        """Run health checks periodically, and return after emitting one change of health."""
         failures = 0
         while True:
             await asyncio.sleep(check.interval_s)
@@ -460,13 +486,16 @@ class Replica:
         try:
             self.place.write(self.record)
         except OSError as error:
-            # A full disk must not keep the news back; after a restart they are found out once more.
+            # A full disk must not suppress the event. After a restart, the state is discovered again.
             complain(f"cannot write the record of {self.record.spec.replica}: {error}")
 
-    # --- what is asked of it -----------------------------------------------------------------------------
+    # --- operations ---
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Return when nothing of it runs. A second call with a shorter grace shortens the first one's."""
+        """Stop the replica and wait for its exit.
+
+        A second call with a shorter grace period takes precedence.
+        """
         if self._running is None or self._ended.is_set():
             return
         if not self._stopping:
@@ -476,34 +505,34 @@ class Replica:
         await self._ended.wait()
 
     async def delete(self, data: bool) -> None:
-        """Kill what runs and forget everything; what outlives replicas only if `data` goes, too."""
+        """Kill the replica and delete its files, including its volume directory only if `data` is set."""
         await self.stop("SIGTERM", 0)
         if data and self.record.spec.kept:
             await asyncio.to_thread(remove_tree, Path(self.record.spec.kept))
         await asyncio.to_thread(self.place.delete)
 
     async def detach(self) -> None:
-        """Stop watching; the replica goes on if its kind can."""
+        """Stop monitoring the replica, which keeps running if its kind of environment allows that."""
         if self._life is not None:
             self._life.cancel()
             with suppress(asyncio.CancelledError):
                 await self._life
 
 
-# -- the program ----------------------------------------------------------------------------------------------
+# -- the server --
 
 
 REPLICAS_RUNNING_MAX: Final = 256
 ENDED_KEPT_MAX: Final = 64
-"""Replicas that ended and were not deleted; the oldest are forgotten first."""
+"""How many exited but undeleted replicas are retained. The oldest are removed first."""
 QUIET_S: Final = 2.0
-"""A stream on which nothing happens sends an empty line this often."""
+"""The interval at which an idle stream sends an empty keep-alive line."""
 STREAMS_END_S: Final = 0.1
-"""At the program's end, what streams get to end by themselves."""
+"""How long open streams may take to finish when the server exits."""
 FOLLOW_POLL_S: Final = 0.1
 WAIT_S_MAX: Final = 600.0
 TRUE: Final = ("1", "true")
-"""What says yes in a query."""
+"""The query parameter values that mean true."""
 GRACE_S_MAX: Final = 600.0
 SHUTDOWN_PARALLEL_MAX: Final = 16
 STATUS_OF_CODE: Final = {
@@ -520,7 +549,7 @@ LineType = TypeVar("LineType", bound=Wire)
 
 
 class Program:
-    """One environment program in one runtime folder."""
+    """Serves the environment protocol over HTTP for one driver and one runtime directory."""
 
     def __init__(self, driver: Driver, folder: RuntimeFolder) -> None:
         self._driver = driver
@@ -529,12 +558,12 @@ class Program:
         self._replicas: dict[str, Replica] = {}
         self._starting: dict[str, asyncio.Task[Replica]] = {}
         self.over = asyncio.Event()
-        """Set when the program shall end."""
+        """Set when the server should exit."""
 
     # --- replicas ----------------------------------------------------------------------------------------
 
     async def recover_all(self) -> None:
-        """Find what an earlier program left in the folder."""
+        """Adopt the replicas that an earlier server left, and clean up those that cannot be recovered."""
         for place in self._folder.places():
             record = place.read()
             running = None
@@ -544,7 +573,7 @@ class Program:
                 except (EnvironmentFault, OSError) as error:
                     complain(f"cannot recover {record.spec.replica}: {error}")
             if record is None or (record.exit is None and running is None):
-                # Its launch was cut off, or its files are gone: nobody can count on it.
+                # The launch was interrupted or the replica's files are gone, so it cannot be trusted.
                 await self._driver.abandon(place)
                 await asyncio.to_thread(place.delete)
                 continue
@@ -569,26 +598,31 @@ class Program:
         return replica
 
     async def start_replica(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> Replica:
-        """Start it, or find the one that was started with the same id. Raises `EnvironmentFault`."""
+        """Start a replica, or return the existing one with the same ID.
+
+        Raises:
+            EnvironmentCallError: The spec is invalid, unsupported or differs from the existing replica's, or
+                the launch failed.
+        """
         known = self._replicas.get(spec.replica)
         if known is None:
             _check_spec(spec)
             if spec.specification.health.command and "check_command" not in self._driver.info.capabilities:
                 raise fault(
                     "not_supported",
-                    "This environment runs no commands that check health.",
-                    "Use a path, or tcp.",
+                    "This environment does not support health check commands.",
+                    "Use a `path` or `tcp` health check.",
                 )
             if spec.secrets and "secrets" not in self._driver.info.capabilities:
-                raise fault("not_supported", "This environment runs nothing that could read secrets.")
+                raise fault("not_supported", "This environment does not support secrets.")
             if spec.kept and "capture" not in self._driver.info.capabilities:
                 raise fault(
                     "not_supported",
-                    f"A service of the kind {self._driver.info.kind} keeps no folders here.",
-                    "Leave out [volume], or deploy it as a program or a container on Linux.",
+                    f"The {self._driver.info.kind} environment does not support volumes on this node.",
+                    "Remove [volume] from colla.toml, or deploy the service as a program or a container on Linux.",
                 )
             self._driver.check(spec, allow_unsandboxed)
-            # The task goes on if the caller hangs up: a replica is started wholly or not at all.
+            # The task continues if the caller disconnects, so a replica is started completely or not at all.
             task = self._starting.get(spec.replica)
             if task is None:
                 self._make_room()
@@ -603,7 +637,7 @@ class Program:
     def _make_room(self) -> None:
         running = sum(replica.phase != "exited" for replica in self._replicas.values()) + len(self._starting)
         if running >= REPLICAS_RUNNING_MAX:
-            raise fault("too_many_replicas", f"{running} replicas run here already.", retryable=True)
+            raise fault("too_many_replicas", f"This environment is already running its maximum of {running} replicas.", retryable=True)
         ended = [replica for replica in self._replicas.values() if replica.phase == "exited"]
         for replica in ended[: max(0, len(ended) - ENDED_KEPT_MAX + 1)]:
             del self._replicas[replica.record.spec.replica]
@@ -612,11 +646,11 @@ class Program:
     def _replica(self, name: str) -> Replica:
         replica = self._replicas.get(name)
         if replica is None:
-            raise fault("replica_unknown", f"There is no replica {name} here.")
+            raise fault("replica_unknown", f"This environment has no replica {name}.")
         return replica
 
     async def shut_down(self, request: StopRequest) -> None:
-        """Stop every replica, then end the program."""
+        """Stop every replica, close the driver, and tell the server to exit."""
         while self._starting:
             await asyncio.wait(list(self._starting.values()))
         slots = asyncio.Semaphore(SHUTDOWN_PARALLEL_MAX)
@@ -630,7 +664,7 @@ class Program:
         self.over.set()
 
     async def detach(self) -> None:
-        """End without stopping what can go on."""
+        """Stop monitoring all replicas without stopping them, before the server exits."""
         for replica in self._replicas.values():
             await replica.detach()
 
@@ -701,22 +735,22 @@ class Program:
         running = self._replica(request.match_info["replica"]).running
         wanted = await _body(request, ExecRequest)
         if not isinstance(running, Executing):
-            raise fault("not_running", "The replica does not run.")
+            raise fault("not_running", "The replica is not running.")
         if not wanted.command or wanted.timeout_s <= 0:
-            raise fault("command_missing", "Nobody said what to run, or for how long.", "Give a command.")
+            raise fault("command_missing", "The request needs a command and a timeout greater than zero.", "Specify the command to run.")
         return await _stream(request, _lively(running.exec(wanted)), may_fail=True)
 
     async def on_freeze(self, request: web.Request) -> Answer:
         running = self._replica(request.match_info["replica"]).running
         wanted = await _body(request, FreezeRequest)
         if not isinstance(running, Freezing):
-            raise fault("not_running", "The replica does not run.")
+            raise fault("not_running", "The replica is not running.")
         return await _stream(request, _lively(running.freeze(wanted)), may_fail=True)
 
     async def on_capture(self, request: web.Request) -> Answer:
         replica = self._replica(request.match_info["replica"])
         if replica.running is None or not replica.record.spec.kept:
-            raise fault("not_running", "The replica does not run, or keeps nothing.")
+            raise fault("not_running", "The replica is not running or has no volume.")
         return _json(Following(socket=str(replica.place.follower)))
 
     async def on_stats(self, request: web.Request) -> Answer:
@@ -733,7 +767,7 @@ class Program:
     async def _lines(self, replica: Replica, after: int, follow: bool) -> AsyncIterator[Wire | None]:
         quiet_since = time.monotonic()
         while True:
-            # Asked before reading: what is written before the end is read after it.
+            # Check for the exit before reading, so that no line written before the exit is missed.
             last = replica.phase == "exited" or not follow
             for line in await asyncio.to_thread(self._driver.logs, replica.place, after):
                 after, quiet_since = line.number, time.monotonic()
@@ -756,7 +790,7 @@ class Program:
         return _json(Nothing())
 
     def application(self) -> web.Application:
-        """The HTTP side: one handler `on_NAME` for each call of the protocol."""
+        """Build the aiohttp application, which routes each protocol call NAME to the method `on_NAME`."""
         application = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_faults_as_problems])
         claimed = self._driver.info.capabilities
         for name, call in CALLS.items():
@@ -775,14 +809,14 @@ def _check_spec(spec: ReplicaSpec) -> None:
         raise fault("replica_malformed", f"{spec.replica!r} is not in lower-case hexadecimal digits.")
     wanted = spec.specification
     if not _SERVICE.fullmatch(wanted.name):
-        raise fault("service_malformed", f"{wanted.name!r} is no name of a service.")
+        raise fault("service_malformed", f"{wanted.name!r} is not a valid service name.")
     if min(wanted.limits.memory_bytes, wanted.limits.processes) <= 0:
-        raise fault("limits_malformed", "Limits are above zero.")
+        raise fault("limits_malformed", "The memory and process limits must be greater than zero.")
     check_health_check(wanted.health)
 
 
 async def _not_supported(request: web.Request) -> Answer:
-    raise fault("not_supported", "This environment does not do that.", "See its capabilities.")
+    raise fault("not_supported", "This environment does not support this call.", "GET /v1/info lists its capabilities.")
 
 
 def _started(replica: Replica) -> StartedReplica:
@@ -802,7 +836,7 @@ async def _body(request: web.Request, kind: type[BodyType]) -> BodyType:
     try:
         return decode_public(await request.read() or b"{}", kind)
     except msgspec.DecodeError as error:
-        raise fault("body_malformed", f"The body is no {kind.__name__}: {error}.") from None
+        raise fault("body_malformed", f"The request body is not a valid {kind.__name__}: {error}.") from None
 
 
 def _number(request: web.Request, name: str, otherwise: float) -> float:
@@ -811,12 +845,12 @@ def _number(request: web.Request, name: str, otherwise: float) -> float:
     except ValueError:
         number = -1.0
     if not 0 <= number < 2**53:
-        raise fault("query_malformed", f"{name} is a number that is not negative.")
+        raise fault("query_malformed", f"The query parameter {name} must be a non-negative number.")
     return number
 
 
 async def _lively(lines: AsyncIterator[LineType]) -> AsyncIterator[LineType | None]:
-    """The lines, and None whenever the next one takes its time: loading an image may."""
+    """Yield the lines, and None whenever the next one is slow to arrive, as while an image loads."""
 
     async def next_line() -> LineType | None:
         return await anext(lines, None)
@@ -841,11 +875,11 @@ async def _lively(lines: AsyncIterator[LineType]) -> AsyncIterator[LineType | No
 async def _stream(
     request: web.Request, lines: AsyncIterator[Wire | None], *, may_fail: bool = False
 ) -> web.StreamResponse:
-    """`may_fail`: the answer begins with the first line, so that a fault before it is told as a problem."""
+    """Send the lines as NDJSON. With `may_fail`, an error before the first line becomes an error response."""
     first = await anext(lines, None) if may_fail else None
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     await response.prepare(request)
-    # A listener that goes away is no failure: it comes back and asks from where it was.
+    # A client that disconnects is not an error. It reconnects and resumes where it stopped.
     with suppress(ConnectionError):
         if first is not None:
             await response.write(msgspec.json.encode(first) + b"\n")
@@ -866,7 +900,7 @@ async def _faults_as_problems(
         return _json(_problem(error), status)
     except web.HTTPRequestEntityTooLarge:
         return _json(
-            Problem(code="body_too_long", message=f"A body has at most {BODY_BYTES_MAX} bytes."), 413
+            Problem(code="body_too_long", message=f"The request body exceeds {BODY_BYTES_MAX} bytes."), 413
         )
     except web.HTTPException as error:
         return _json(
@@ -874,12 +908,16 @@ async def _faults_as_problems(
         )
     except OSError as error:
         return _json(
-            Problem(code="system_error", message=f"The computer failed: {error}.", retryable=True), 503
+            Problem(code="system_error", message=f"A system call failed on this node: {error}.", retryable=True), 503
         )
 
 
 def take_lock(folder: RuntimeFolder) -> int | None:
-    """Become the one program of this folder; None when another one lives. The lock ends with the process."""
+    """Lock the runtime directory until this process exits.
+
+    Returns:
+        The lock's file descriptor, or None if another server holds the lock.
+    """
     fd = os.open(folder.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -890,7 +928,10 @@ def take_lock(folder: RuntimeFolder) -> int | None:
 
 
 async def serve(driver: Driver, folder: RuntimeFolder) -> None:
-    """Run until `shut_down` or a signal. The caller holds the folder's lock. Prints the handshake."""
+    """Recover replicas, print the handshake, and serve until `shut_down` is called or a signal arrives.
+
+    The caller must hold the runtime directory's lock.
+    """
     program = Program(driver, folder)
     await program.recover_all()
     await asyncio.to_thread(clear_dead_folders)
@@ -906,7 +947,7 @@ async def serve(driver: Driver, folder: RuntimeFolder) -> None:
     line = msgspec.json.encode(handshake)
     write_atomically(folder.handshake, line)
     print(line.decode(), flush=True)
-    # Nobody reads stdout from here on, and a write to a closed pipe would be an error.
+    # Nobody reads stdout from now on, and writing to a closed pipe would fail.
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 1)
     os.close(nowhere)

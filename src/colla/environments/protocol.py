@@ -1,25 +1,28 @@
-"""The environment protocol: what an execution environment and the executor's side say to each other.
+"""The environment protocol: the interface between the executor agent and an execution environment.
 
-An environment is a program of its own, started as `PROGRAM --runtime DIR`: DIR is its runtime folder, which outlives it. It
-prints one `Handshake` as a line of JSON on stdout and then serves HTTP/1.1 with JSON bodies on the Unix socket that the handshake names; `CALLS` is the complete list, and
-`openapi.json` beside this module is generated from it (`make docs`). Streams are NDJSON: one JSON value per line, an empty
-line now and then to show that the other side lives. An error is a status of 400 or more and a `Problem`.
+An environment is a separate server program, started as `PROGRAM --runtime DIR`. DIR is its runtime directory,
+which outlives it. The server prints one `EnvironmentHandshake` as a line of JSON on stdout, and then serves
+HTTP/1.1 with JSON bodies on the Unix socket that the handshake names. `CALLS` lists all calls, and
+`openapi.json` is generated from it (`make docs`). Streams are NDJSON, with empty lines as keep-alives. An
+error has a status of 400 or above and a `ProtocolErrorResponse` body.
 
-Rules that every environment keeps:
-- starting is idempotent by the replica's id: the same id and specification give the same answer again;
-- replicas go on when whoever asked for them goes away, and are listed until they are deleted;
-- SIGTERM ends the program alone: who claims the capability `recover` leaves its replicas running, and the next program with
-  the same folder finds them, as after a crash; the call `shut-down` stops them as well;
-- a limit that is not enforced on this computer is not listed in `EnvironmentInfo.limits_enforced`;
-- restarting what crashed is the executor's decision: an environment reports and never restarts;
-- one program per runtime folder: it writes its handshake into `program.json` there before it prints it, takes it away
-  when it ends, and a second program that finds a living one ends by itself with an error.
+Every environment follows these rules:
 
-Versions: an environment serves each version that it speaks under a prefix of its own (`/v3`) and lists them in
-`EnvironmentInfo.protocol_versions`. Two calls are the same in all versions, so that any two programs can part: `/v1/info` and
-`/v1/shut-down`. Within a version, fields and calls are only added; what is optional to serve is a capability.
+- Starting is idempotent: the same replica ID and specification return the same response.
+- Replicas keep running when the caller disconnects, and stay listed until they are deleted.
+- SIGTERM terminates only the server. With the `recover` capability, its replicas keep running and the next
+  server in the same directory finds them, as after a crash. The `shut-down` call also stops the replicas.
+- `EnvironmentInfo.limits_enforced` lists only limits that are enforced on this node.
+- An environment reports a crash but never restarts a replica; that is the executor's decision.
+- Only one server uses a runtime directory. It writes its handshake to `program.json` there before printing
+  it, and removes the file on exit. A second server that finds a running one exits with an error.
 
-What the calls are was learnt from Nomad's task drivers, containerd's shims and Kubernetes' CRI.
+An environment serves each protocol version under its own prefix (`/v2`) and lists the versions in
+`EnvironmentInfo.protocol_versions`. `/v1/info` and `/v1/shut-down` are the same in all versions, so that any
+agent can stop any server. Within a version, fields and calls are only added, and optional calls are
+capabilities.
+
+Source: the design follows Nomad's task drivers, containerd's shims and the Kubernetes CRI.
 """
 
 from __future__ import annotations
@@ -36,52 +39,58 @@ from colla.model.service import LimitName, Specification
 
 PROTOCOL_VERSION: Final = 3
 BODY_BYTES_MAX: Final = 1 << 20
-"""Longest JSON body of a request or an answer."""
+"""The maximum size of the JSON body of a request or response."""
 LINE_BYTES_MAX: Final = 256 << 10
-"""Longest line of an NDJSON stream; an exit with its last log lines is the longest there is."""
+"""The maximum length of an NDJSON line. The longest one is an exit event with its last log lines."""
 EVENTS_KEPT_MAX: Final = 1024
-"""Events that a program keeps for a listener that comes back."""
+"""How many events a server retains for a client that reconnects."""
 CAPABILITIES: Final[dict[str, str]] = {
-    "prepare": "an artifact can be made ready before a replica starts",
-    "recover": "replicas go on when the program ends, and the next program finds them",
-    "logs": "what a replica's program writes is kept, within a bound",
-    "stats": "what a replica uses can be told",
-    "check_command": "the health of a replica can be checked by a command that runs beside its program",
-    "exec": "a command can be run beside a replica's program, as isolated as that",
+    "prepare": "an artifact can be prepared before a replica starts",
+    "recover": "replicas survive the server's exit, and the next server finds them",
+    "logs": "a bounded amount of each replica's output is retained",
+    "stats": "a replica's resource usage can be reported",
+    "check_command": "a replica's health can be checked with a command that runs beside its program",
+    "exec": "a command can be run beside a replica's program, with the same isolation",
     "signal": "a signal can be sent to a replica's program",
-    "freeze": "a replica's program can be held still for a moment, with all that it has started",
-    "capture": "what a replica's program keeps is laid before it starts and followed while it runs",
-    "secrets": "variables that are secret reach a replica's program, no log or command line, and no file of the environment",
+    "freeze": "a replica's program and its descendants can be frozen briefly",
+    "capture": "a replica's volume is materialized before it starts, and its changes are captured while it runs",
+    "secrets": "secrets reach a replica's program without appearing in a log, a command line or a file of the environment",
 }
-"""What an environment may claim; an agent asks only for what is claimed. Names of one's own begin with `x-`."""
+"""The capabilities that an environment may declare. The agent uses only declared ones.
+
+Custom capabilities begin with `x-`.
+"""
 EXIT_LINES_MAX: Final = 20
-"""Log lines that come with an exit."""
+"""The number of last log lines that are included in an exit report."""
 BOMBS: Final[dict[str, LimitName]] = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
-"""Those of the `THREATS` from which only a limit keeps a program."""
+"""The `THREATS` that only a resource limit prevents, each with the name of that limit."""
 THREATS: Final[dict[str, str]] = {
-    "files": "reads or changes files of the owner, keys among them, or of other services",
-    "names": "learns which files there are, how large and how old they are",
+    "files": "reads or changes the files of the owner, including keys, or of other services",
+    "names": "learns the names, sizes and times of files",
     "processes": "reads, traces or signals other programs",
-    "network": "reaches other computers, or what listens on this one",
-    "system": "mounts, loads modules, changes the clock or settings of the system",
-    "terminal": "types into the terminal of whoever started the agent",
-    "fork_bomb": "starts processes until nobody else can",
-    "memory_bomb": "takes the memory of others",
+    "network": "connects to other machines or to services on this one",
+    "system": "mounts file systems, loads kernel modules, or changes the clock or system settings",
+    "terminal": "injects input into the terminal that started the agent",
+    "fork_bomb": "starts so many processes that no others can start",
+    "memory_bomb": "uses up the node's memory",
     "disk_bomb": "fills the disk",
 }
-"""What a service's program may try against its computer."""
+"""The attacks that a service's program might attempt against its node."""
 
-# What a program finds in its environment besides the service's own variables.
+# The environment variables that colla sets for a program, in addition to the service's own.
 SOCKET_VARIABLE: Final = "COLLA_GROUP_SOCKET"
 URL_VARIABLE: Final = "COLLA_GROUP_URL"
-"""Instead of the socket, where a program has no Unix sockets: the same calls over TCP, on the loopback."""
+"""The loopback TCP URL of the workload API, for a program that cannot use Unix sockets."""
 TOKEN_VARIABLE: Final = "COLLA_GROUP_TOKEN"
 USES_VARIABLE: Final = "COLLA_USES_"
-"""Beginning of the variables that tell where the services are that a service uses; its name in capitals follows."""
+"""The prefix of the variables with the URLs of used services. The service's name follows in capitals."""
 DATA_VARIABLE: Final = "COLLA_DATA"
 PORTS_SUFFIX: Final = ".in"
-"""Behind the path of a replica's endpoint: the socket that leads to the specification's `ports`. A connection begins with one of
-them, as a line of JSON; a datagram stands behind two bytes of length, the higher one first."""
+"""Appended to a replica's endpoint path, this names the socket that leads to its `ports`.
+
+A connection begins with the wanted port as a line of JSON. Each UDP datagram has a two-byte big-endian length
+prefix.
+"""
 
 Phase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
 Isolation = Literal["nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "none"]
@@ -91,7 +100,7 @@ StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
 
 
 class EnvironmentFault(CollaError):
-    """An environment refused or failed. `retryable` says whether the same call may succeed later."""
+    """A call to an execution environment failed. `retryable` says whether it may succeed later."""
 
     def __init__(self, code: str, message: str, hint: str = "", *, retryable: bool = False) -> None:
         super().__init__(code, message, hint)
@@ -99,22 +108,22 @@ class EnvironmentFault(CollaError):
 
 
 class Wire(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The base of every value of the protocol; unknown fields of newer versions are ignored."""
+    """The base class of all messages in the environment protocol. Unknown fields are ignored."""
 
 
 class OfReplica(Wire, frozen=True, kw_only=True):
-    """A value about one replica, named by 32 hexadecimal digits so that people can type it."""
+    """The base class of messages about one replica, whose ID is given as 32 hexadecimal digits."""
 
     replica: str
 
     @property
     def replica_id(self) -> ReplicaId:
-        """The id as bytes. Raises `ValueError` when the text is none."""
+        """The replica's ID as bytes. Raises `ValueError` if `replica` is malformed."""
         return ReplicaId(parse_hex(self.replica, RANDOM_ID_BYTES, "replica id"))
 
 
 class Problem(Wire, frozen=True, kw_only=True):
-    """Why a call failed: `code` is stable, `message` is for people, `hint` says what to do."""
+    """The body of an error response: a stable `code`, a `message` for users, and a `hint` on what to do."""
 
     code: str
     message: str
@@ -123,27 +132,30 @@ class Problem(Wire, frozen=True, kw_only=True):
 
 
 class Handshake(Wire, frozen=True, kw_only=True):
-    """The one line that an environment prints on stdout; afterwards nobody reads its stdout."""
+    """The single line of JSON that an environment server prints on stdout at startup."""
 
     colla_environment: int
-    """The protocol version."""
+    """The version of the environment protocol that the server speaks."""
     kind: str
     socket: str
-    """Absolute path of the Unix socket that serves the calls."""
+    """The absolute path of the Unix socket on which the server accepts calls."""
     pid: int
 
 
 @public_names(legacy_names.WORKLOAD_API_FIELDS)
 class GroupAccess(Wire, frozen=True, kw_only=True):
-    """Where a replica, or its environment for it, asks the group (`group`): a Unix socket of the agent, and the token
-    that says which replica asks. It holds across restarts of the agent; between them nobody answers.
+    """How a replica reaches the workload API: the agent's Unix socket and the token that identifies it.
+
+    Both stay valid across agent restarts, although nothing responds while the agent is down.
     """
 
     socket: str
     token: str
     ways: str = ""
-    """The socket behind which the ways lie that the specification's `uses` asks for; each begins with a line: the token, a
-    blank, and where it leads."""
+    """The Unix socket for connections to the destinations in the specification's `uses`.
+
+    Each connection begins with one line: the token, a space, and the destination.
+    """
 
 
 @public_names(legacy_names.REPLICA_SPEC_FIELDS)
@@ -151,34 +163,46 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
     """Everything that an environment needs to run one replica."""
 
     specification: Specification
-    """What the service is. Its name is for logs and for the program's own environment, never an identifier."""
+    """The service's specification. Its name is only for logs and variables, and is never an identifier."""
     artifact: str
-    """Absolute path of the folder with the service's files; the environment only reads it."""
+    """The absolute path of the directory with the service's files, which the environment only reads."""
     secrets: dict[str, str] = {}
-    """Variables besides `env` that the environment writes to no disk and no log; `EnvironmentInfo.secrets_kept` says where
-    something else does. Capability `secrets`."""
+    """Additional variables that the environment must not write to a disk or log (capability `secrets`).
+
+    `EnvironmentInfo.secrets_on_disk` declares any exception.
+    """
     listen: Literal["auto", "fds", "unix", "port"] = "auto"
-    """How the program takes connections. auto finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own; only fds hands it a listener."""
+    """How the program accepts connections.
+
+    `auto` finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own. Only `fds` passes it a listening
+    socket.
+    """
     cpus_given: float = 0.0
-    """The cores that the computer's owner gives: it shall never use more. 0: not said."""
+    """The CPU cores that the node's owner contributes, which the replica must not exceed. 0 means no cap."""
     group: GroupAccess | None = None
-    """Through it lie also the ways to what the service `uses`: a port of the program's loopback for each service, told in
-    `COLLA_USES_NAME`, and an HTTP proxy to the Internet, told in `HTTPS_PROXY` and `HTTP_PROXY`."""
+    """Access to the workload API and to the destinations that the service `uses`.
+
+    Each used service gets a loopback port, announced in `COLLA_USES_NAME`. The egress proxy is announced in
+    `HTTPS_PROXY` and `HTTP_PROXY`.
+    """
     kept: str = ""
-    """Absolute path of the folder in which the environment has what the specification `keeps`: the same for each replica of the service
-    on this computer, of which one runs at a time. The caller never looks into it, but speaks to the follower (call `capture`), and the
-    program starts only once it has. `COLLA_DATA` tells it where the first of its folders is. Capability `capture`."""
+    """The absolute path of the directory that holds the service's volume, or "" (capability `follow`).
+
+    All replicas of the service on this node use the same directory, and only one runs at a time. The caller
+    never reads it, but talks to the capture sidecar (the `follow` call); the program starts only after that.
+    `COLLA_DATA` tells the program where its first volume path is.
+    """
     labels: dict[str, str] = {}
-    """Whatever the caller wants to know again of it; the environment gives it back and understands nothing of it."""
+    """Opaque labels that the environment stores and returns in the replica's status."""
 
     @property
     def variables(self) -> dict[str, str]:
-        """All that its program finds in its environment by the service's will."""
+        """The environment variables that the service defines, including its secrets."""
         return self.specification.env | self.secrets
 
     @property
     def remembered(self) -> ReplicaSpec:
-        """What may be written to a disk."""
+        """A copy of this spec without secrets, which is safe to write to disk."""
         return msgspec.structs.replace(self, secrets={}) if self.secrets else self
 
     def __repr__(self) -> str:
@@ -186,20 +210,23 @@ class ReplicaSpec(OfReplica, frozen=True, kw_only=True):
 
 
 class StartRequest(Wire, frozen=True, kw_only=True):
-    """Start a replica. Others' code runs without a sandbox only where the owner of the computer agreed."""
+    """A request to start a replica.
+
+    `allow_unsandboxed` is the node owner's consent to run without a sandbox.
+    """
 
     spec: ReplicaSpec
     allow_unsandboxed: bool = False
 
 
 class UnixEndpoint(Wire, frozen=True, kw_only=True, tag="unix"):
-    """The replica accepts connections on this Unix socket."""
+    """A Unix socket on which a replica accepts connections."""
 
     path: str
 
 
 class TcpEndpoint(Wire, frozen=True, kw_only=True, tag="tcp"):
-    """The replica accepts connections on this address of this computer."""
+    """A TCP address on this node at which a replica accepts connections."""
 
     host: str
     port: int
@@ -209,84 +236,93 @@ Endpoint = UnixEndpoint | TcpEndpoint
 
 
 class StartedReplica(OfReplica, frozen=True, kw_only=True):
-    """The answer to a start: `handle` is opaque, and enough to recover the replica."""
+    """The response to a start: the replica's endpoint, and an opaque `handle` with which to recover it."""
 
     handle: str
     endpoint: Endpoint
 
 
 class RecoverRequest(OfReplica, frozen=True, kw_only=True):
-    """Find the replica of this handle again, after a restart of the environment or its caller."""
+    """A request to find a replica by its handle, after the environment or its caller has restarted."""
 
     handle: str
 
 
 class PrepareRequest(Wire, frozen=True, kw_only=True):
-    """Make ready whatever a later start of this artifact needs. May be repeated at any time."""
+    """A request to prepare an artifact so that later starts are fast. It can be repeated at any time."""
 
     artifact: str
 
 
 class PrepareProgress(Wire, frozen=True, kw_only=True):
-    """One line of a preparation; the last has `done`, or carries the problem."""
+    """One progress update while an artifact is prepared. The last one has `done` or `error` set."""
 
     done: bool = False
     files: int = 0
     size_bytes: int = 0
     problem: Problem | None = msgspec.field(default=None, name="error")
     doing: str = msgspec.field(default="", name="activity")
-    """What takes its time, in words; empty where the numbers say it."""
+    """A description of the current slow step, or "" if the counters are enough."""
 
 
 class StopRequest(Wire, frozen=True, kw_only=True):
-    """Ask the program to end; after the grace everything that is left of it is killed."""
+    """A request to signal a replica and to kill all its remaining processes after `grace_s` seconds."""
 
     signal: StopSignal = "SIGTERM"
     grace_s: float = 10.0
 
 
 class SignalRequest(Wire, frozen=True, kw_only=True):
-    """Send a signal to the program and leave the rest to it; what ends by it was not stopped by anybody."""
+    """A request to send a signal to a replica's program. A resulting exit is not reported as `stopped`."""
 
     signal: ReplicaSignal
 
 
 class ExecRequest(Wire, frozen=True, kw_only=True):
-    """Run a command beside the program: as isolated, with its variables and limits, without input. Who hangs up ends it."""
+    """A request to run a command with the isolation, variables and limits of a replica's program.
+
+    The command gets no input, and is killed if the caller disconnects.
+    """
 
     command: tuple[str, ...]
     timeout_s: float = 60.0
     program: str = msgspec.field(default="", name="container")
-    """In which container of a household; else in the one to which its endpoint leads."""
+    """The container of the pod in which to run the command. The default is the one behind the endpoint."""
 
 
 class ExecOutput(Wire, frozen=True, kw_only=True):
-    """A piece of what a command wrote, stdout and stderr as they came; the last one has the `code` (below 0: a signal)."""
+    """A chunk of a command's interleaved stdout and stderr.
+
+    The last chunk has `exit_code` set, which is negative if a signal killed the command.
+    """
 
     text: str = ""
     code: int | None = msgspec.field(default=None, name="exit_code")
 
 
 class FreezeRequest(Wire, frozen=True, kw_only=True):
-    """Hold the program still, with all that it has started, for a second at most. Who hangs up lets it go on."""
+    """A request to freeze a replica's program and its descendants for at most one second.
+
+    The program is thawed early if the caller disconnects.
+    """
 
     for_s: float = msgspec.field(default=1.0, name="duration_s")
 
 
 class Frozen(Wire, frozen=True, kw_only=True):
-    """Nothing moves any more; or, once the time is over, everything does again."""
+    """Reports that all of a replica's processes are frozen (True) or have resumed (False)."""
 
     still: bool = msgspec.field(name="frozen")
 
 
 class Following(Wire, frozen=True, kw_only=True):
-    """Where a replica's follower listens, from the replica's start to its end; `bridge/changes.py` says what is spoken there."""
+    """The socket on which a replica's capture sidecar speaks `capture.protocol` while the replica runs."""
 
     socket: str
 
 
 class Exit(Wire, frozen=True, kw_only=True):
-    """How a replica ended. `code` is None when a signal ended it or nobody saw the end."""
+    """How a replica exited. `code` is None if a signal killed it or its exit was not observed."""
 
     reason: ExitReason
     code: int | None = None
@@ -296,7 +332,7 @@ class Exit(Wire, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(OfReplica, frozen=True, kw_only=True):
-    """One replica as its environment sees it. Times are wall-clock seconds since 1970."""
+    """The status of one replica as its environment reports it. Times are Unix timestamps in seconds."""
 
     service: str
     phase: Phase
@@ -306,68 +342,68 @@ class ReplicaStatus(OfReplica, frozen=True, kw_only=True):
     ready_at: float | None = None
     unhealthy_because: str = msgspec.field(default="", name="unhealthy_reason")
     limits_enforced: tuple[LimitName, ...] = ()
-    """Those limits of the specification that really hold for this replica."""
+    """The limits of the specification that are actually enforced for this replica."""
     exit: Exit | None = None
     labels: dict[str, str] = {}
-    """Those that it was started with."""
+    """The labels with which the replica was started."""
 
 
 class ReplicaList(Wire, frozen=True, kw_only=True):
-    """Every replica that the program knows, those that ended included."""
+    """All replicas that an environment server knows, including those that have exited."""
 
     replicas: tuple[ReplicaStatus, ...] = ()
 
 
 class ReplicaStats(OfReplica, frozen=True, kw_only=True):
-    """What a replica uses now; None where the computer cannot tell."""
+    """A replica's current resource usage. A value is None if this node cannot measure it."""
 
     cpu_seconds: float | None = None
     memory_bytes: int | None = None
     processes: int | None = None
     unkept: tuple[str, ...] = msgspec.field(default=(), name="unpersisted_files")
-    """A few files that it has written as if they should last, and that end with it; as its program names them."""
+    """A few files that look persistent but will be lost with the replica, as the program names them."""
 
 
 class LogLine(Wire, frozen=True, kw_only=True):
-    """One line that a replica's program wrote."""
+    """One line that a replica's program wrote to stdout or stderr."""
 
     number: int
-    """Counts up from 1 per replica; a gap means that lines were dropped to stay within the bound."""
+    """The line's number, from 1 for each replica. A gap means that lines were dropped to bound the log."""
     at: float
     stream: Literal["stdout", "stderr"]
     text: str
 
 
 class EnvironmentInfo(Wire, frozen=True, kw_only=True):
-    """What an environment is and what it can really do on this computer."""
+    """An environment's kind and version, and the isolation and capabilities that work on this node."""
 
     protocol_versions: tuple[int, ...]
     kind: str
     version: str
     instance: str
-    """Random, new at each start of the program: event numbers count within it."""
+    """A random ID that changes with each start of the server. Event numbers are relative to it."""
     artifact_kinds: tuple[str, ...]
     config_schema: dict[str, Any]
-    """JSON Schema of the parts of a specification that this kind reads."""
+    """The JSON Schema of the specification fields that this kind of environment reads."""
     isolation: Isolation
     network_modes: tuple[Literal["isolated", "shared"], ...]
     limits_enforced: tuple[LimitName, ...]
     capabilities: tuple[str, ...]
     needs_consent: str = ""
-    """Why the owner has to agree before it runs anything, in a sentence; empty when it is sandboxed."""
+    """Why the node's owner must consent before anything runs, or "" if programs are sandboxed."""
     not_contained: tuple[str, ...] | None = None
-    """Those of `THREATS` that it does not keep a program from on this computer; None where it does not say."""
+    """The `THREATS` that the environment does not prevent on this node, or None if it does not say."""
     secrets_kept: str = msgspec.field(default="", name="secrets_on_disk")
-    """Who else, and where, writes the secrets of a replica to a disk, in a sentence; empty where nobody does."""
+    """A sentence that says what writes a replica's secrets to disk and where, or "" if nothing does."""
 
     @property
     def unbounded(self) -> bool:
-        """Whether it says that a program can take all memory or processes of this computer."""
+        """Whether the environment reports that a program could exhaust the node's memory or processes."""
         return any(threat in BOMBS for threat in self.not_contained or ())
 
 
 class Health(Wire, frozen=True, kw_only=True):
-    """Whether the environment itself works."""
+    """The health of the environment server itself."""
 
     healthy: bool
     message: str = ""
@@ -375,7 +411,7 @@ class Health(Wire, frozen=True, kw_only=True):
 
 
 class Occurrence(OfReplica, frozen=True, kw_only=True):
-    """The base of the events. `number` counts up from 1 within one `instance` of the program."""
+    """The base class of replica events. `number` counts from 1 within one `instance` of the server."""
 
     instance: str
     number: int
@@ -383,32 +419,32 @@ class Occurrence(OfReplica, frozen=True, kw_only=True):
 
 
 class ReplicaStarted(Occurrence, frozen=True, kw_only=True, tag="started"):
-    """The program was launched, or found running again after the environment's own restart."""
+    """A replica was launched, or was found running after the server restarted (`recovered`)."""
 
     recovered: bool = False
 
 
 class ReplicaReady(Occurrence, frozen=True, kw_only=True, tag="ready"):
-    """The endpoint answers, for the first time or again."""
+    """A replica's endpoint became ready, for the first time or after being unhealthy."""
 
     start_to_ready_s: float
 
 
 class ReplicaUnhealthy(Occurrence, frozen=True, kw_only=True, tag="unhealthy"):
-    """It was ready and now fails its checks; it goes on running."""
+    """A replica that was ready now fails its health checks. It keeps running."""
 
     message: str
 
 
 class ReplicaWroteUnkept(Occurrence, frozen=True, kw_only=True, tag="unpersisted_write"):
-    """Its program seems to keep something where that ends with the replica. Told once, if at all."""
+    """A program appears to store data that will be lost with its replica. This is reported at most once."""
 
     folder: str = msgspec.field(name="directory")
-    """`~`, a folder in that, or `/tmp`."""
+    """Where the data is stored: `~`, a directory in it, or `/tmp`."""
 
 
 class ReplicaExited(Occurrence, frozen=True, kw_only=True, tag="exited"):
-    """Nothing of the replica runs any more."""
+    """All processes of a replica have exited."""
 
     exit: Exit
 
@@ -417,47 +453,47 @@ EnvironmentEvent = ReplicaStarted | ReplicaReady | ReplicaUnhealthy | ReplicaWro
 
 
 class Nothing(Wire, frozen=True, kw_only=True):
-    """The answer of calls that have nothing to say."""
+    """The response of calls that return no data."""
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
-    """One call of the protocol: the single truth for routing, the client and the OpenAPI document."""
+    """The definition of one protocol call, from which the routes, client and OpenAPI document are derived."""
 
     name: str
     method: Literal["GET", "POST", "PUT", "DELETE"]
     path: str
     summary: str
     answer: object
-    """The struct (or union of structs) of the answer, or of each line when `streams`."""
+    """The struct (or union of structs) of the response, or of each line if `streams` is set."""
     body: Any = None
-    """The struct of the body; `msgspec.Raw` where it is any bytes."""
+    """The struct of the request body, or `msgspec.Raw` for arbitrary bytes."""
     query: tuple[str, ...] = ()
     streams: bool = False
     capability: str = ""
-    """What an environment must claim for this call; without it the call answers `not_supported`."""
+    """The capability that this call requires. Without it, the call fails with `not_supported`."""
 
 
 def _calls() -> dict[str, Call]:
     one = "/v3/replicas/{replica}"
     calls = (
-        Call(name="info", method="GET", path="/v1/info", answer=EnvironmentInfo, summary="What this environment is and can"),
-        Call(name="health", method="GET", path="/v3/health", answer=Health, summary="Whether the environment works"),
-        Call(name="prepare", method="POST", path="/v3/prepare", body=PrepareRequest, answer=PrepareProgress, streams=True, capability="prepare", summary="Make an artifact ready; idempotent"),
+        Call(name="info", method="GET", path="/v1/info", answer=EnvironmentInfo, summary="Describe the environment and its capabilities"),
+        Call(name="health", method="GET", path="/v3/health", answer=Health, summary="Check the environment's health"),
+        Call(name="prepare", method="POST", path="/v3/prepare", body=PrepareRequest, answer=PrepareProgress, streams=True, capability="prepare", summary="Prepare an artifact; idempotent"),
         Call(name="start", method="POST", path="/v3/replicas", body=StartRequest, answer=StartedReplica, summary="Start a replica; idempotent by its id"),
-        Call(name="recover", method="POST", path="/v3/recover", body=RecoverRequest, answer=StartedReplica, summary="Find a replica again by its handle"),
-        Call(name="list", method="GET", path="/v3/replicas", answer=ReplicaList, summary="All replicas, ended ones included"),
-        Call(name="inspect", method="GET", path=one, answer=ReplicaStatus, summary="One replica"),
-        Call(name="stop", method="POST", path=f"{one}/stop", body=StopRequest, answer=ReplicaStatus, summary="Signal, grace, then the whole tree is killed; answers when it ended"),
-        Call(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), answer=ReplicaStatus, summary="Answers when the replica ended or the time is over"),
-        Call(name="delete", method="DELETE", path=one, query=("purge",), answer=Nothing, summary="Kill what runs and forget the replica, its logs included; with `purge` also the directory `volume_dir`"),
-        Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to the program, nothing more"),
-        Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside the program; its output as it comes"),
-        Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Hold the program still until the caller hangs up"),
-        Call(name="capture", method="GET", path=f"{one}/capture", answer=Following, capability="capture", summary="Where the follower of what it keeps listens"),
-        Call(name="stats", method="GET", path=f"{one}/stats", answer=ReplicaStats, capability="stats", summary="What a replica uses"),
-        Call(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), answer=LogLine, streams=True, capability="logs", summary="Lines that the program wrote, after number `after`"),
-        Call(name="events", method="GET", path="/v3/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="What happened after event `after` of `instance` (all, if that is another one), then what happens"),
-        Call(name="shut_down", method="POST", path="/v1/shut-down", body=StopRequest, answer=Nothing, summary="Stop every replica, then the program"),
+        Call(name="recover", method="POST", path="/v3/recover", body=RecoverRequest, answer=StartedReplica, summary="Recover a replica by its handle"),
+        Call(name="list", method="GET", path="/v3/replicas", answer=ReplicaList, summary="List all replicas, including exited ones"),
+        Call(name="inspect", method="GET", path=one, answer=ReplicaStatus, summary="Get a replica's status"),
+        Call(name="stop", method="POST", path=f"{one}/stop", body=StopRequest, answer=ReplicaStatus, summary="Signal a replica, kill it after the grace period, and wait for its exit"),
+        Call(name="wait", method="GET", path=f"{one}/wait", query=("timeout_s",), answer=ReplicaStatus, summary="Wait until a replica exits or the timeout expires"),
+        Call(name="delete", method="DELETE", path=one, query=("purge",), answer=Nothing, summary="Kill a replica and delete its records and logs; with `data`, also its volume directory"),
+        Call(name="signal", method="POST", path=f"{one}/signal", body=SignalRequest, answer=Nothing, capability="signal", summary="Send a signal to a replica's program"),
+        Call(name="exec", method="POST", path=f"{one}/exec", body=ExecRequest, answer=ExecOutput, streams=True, capability="exec", summary="Run a command beside a replica's program and stream its output"),
+        Call(name="freeze", method="POST", path=f"{one}/freeze", body=FreezeRequest, answer=Frozen, streams=True, capability="freeze", summary="Freeze a replica's program until the caller disconnects or the time is up"),
+        Call(name="capture", method="GET", path=f"{one}/capture", answer=Following, capability="capture", summary="Get the socket of a replica's capture sidecar"),
+        Call(name="stats", method="GET", path=f"{one}/stats", answer=ReplicaStats, capability="stats", summary="Get a replica's resource usage"),
+        Call(name="logs", method="GET", path=f"{one}/logs", query=("follow", "after"), answer=LogLine, streams=True, capability="logs", summary="Stream a replica's log lines numbered above `after`"),
+        Call(name="events", method="GET", path="/v3/events", query=("after", "instance"), answer=EnvironmentEvent, streams=True, summary="Stream the events after number `after` of `instance` (all events if the instance differs), then new ones"),
+        Call(name="shut_down", method="POST", path="/v1/shut-down", body=StopRequest, answer=Nothing, summary="Stop all replicas, then the server"),
     )  # fmt: skip
     return {call.name: call for call in calls}
 

@@ -1,15 +1,15 @@
-"""What an environment program has on its computer: a runtime folder with sockets and replicas' files, and processes.
+"""The files, sockets and process helpers that an environment server uses on its node.
 
-    DIR/program.lock     held (flock) by the program for as long as it lives
-    DIR/program.json     its handshake, so that an agent that comes later finds the socket
-    DIR/program.log      what the program itself writes on stderr
+    DIR/program.lock     locked (flock) by the server for as long as it runs
+    DIR/program.json     the server's handshake, so that a later agent finds the socket
+    DIR/program.log      the server's own stderr
     DIR/replicas/HEX/    one replica: record.json, status, log.0, log.1, scratch/
 
-Unix socket paths may have about 100 bytes only, so that sockets of a deep runtime folder live in a short folder
-of their own under the system's temporary folder. Everything is readable by its owner alone. Who is killed leaves that folder behind:
-the next program of the same user clears those in which nobody listens any more.
+Only the owner can read these files. Unix socket paths are limited to about 100 bytes, so the sockets of a
+deep runtime directory are placed in a short directory under the system's temporary directory. A killed server
+leaves that directory behind, and the same user's next server removes it once nothing listens there.
 
-A process id is used again sooner or later; together with the boot and the time at which its process started it is not.
+Process IDs are reused, so a process is identified by its pid, the boot ID and its start time.
 """
 
 from __future__ import annotations
@@ -37,60 +37,64 @@ from colla.environments.protocol import PORTS_SUFFIX, EnvironmentFault, Exit, Pr
 from colla.model.ids import ReplicaId, digest
 
 SOCKET_PATH_BYTES_MAX: Final = 100
-"""macOS allows 104, Linux 108."""
+"""The longest socket path that colla uses. macOS allows 104 bytes and Linux 108."""
 LISTEN_BACKLOG: Final = 512
 OPEN_FILES_MAX: Final = 65_536
 LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
-"""A replica's log has two segments."""
+"""The maximum size of each of the two segments of a replica's log."""
 SOCKET_NAME_HEX: Final = 16
 FILES_PER_LINE: Final = 500
-"""Progress of a preparation is told once per so many files."""
+"""The number of files between two progress updates while an artifact is prepared."""
 YOUNG_FOLDER_S: Final = 600.0
-"""A folder for sockets that changed so lately is left alone."""
+"""A socket directory that was modified within this many seconds is never removed as stale."""
 POLL_S: Final = 0.1
-"""Where the kernel has no pidfd (macOS), the end of a process is seen this much later."""
+"""The polling interval for a process's exit where the kernel has no pidfd (macOS)."""
 KILL_PASSES_MAX: Final = 50
 
 
 def fault(code: str, message: str, hint: str = "", *, retryable: bool = False) -> EnvironmentFault:
-    """Short for the exception."""
+    """Create an `EnvironmentCallError` with a stable code, a message and an optional hint."""
     return EnvironmentFault(code, message, hint, retryable=retryable)
 
 
 def complain(text: str) -> None:
-    """Say it if it can be said: a complaint that cannot be written must not break what goes on."""
+    """Print a message to stderr, ignoring write errors so that logging cannot break the caller."""
     with suppress(OSError):
         print(text, file=sys.stderr, flush=True)
 
 
-# -- folders and sockets --------------------------------------------------------------------------------------
+# -- directories and sockets --
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the program remembers of a replica across its own restarts."""
+    """The state of a replica that the server stores on disk to survive its own restarts."""
 
     spec: ReplicaSpec
     started_at: float
     handle: str = ""
-    """Empty until the launch is complete: whoever finds it empty cleans up."""
+    """The driver's handle. It is empty until the launch completes, so recovery cleans up such a replica."""
     ready_at: float | None = None
     exit: Exit | None = None
 
 
 def private_folder(path: Path) -> Path:
-    """Create `path` for its owner alone. Raises `EnvironmentFault` when it belongs to somebody else."""
+    """Create `path` if needed with mode 0700, and return it.
+
+    Raises:
+        EnvironmentCallError: The path is a symlink or belongs to another user.
+    """
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
         raise EnvironmentFault(
-            "directory_not_owned", f"{path} belongs to somebody else", "Choose another folder."
+            "directory_not_owned", f"{path} is not a directory that this user owns.", "Choose another directory."
         )
     path.chmod(0o700)
     return path
 
 
 class RuntimeFolder:
-    """The folder of one environment program."""
+    """The directory in which one environment server keeps its lock, handshake, log and replicas."""
 
     def __init__(self, path: Path) -> None:
         self.path = private_folder(path.absolute())
@@ -101,25 +105,26 @@ class RuntimeFolder:
 
     @property
     def sockets(self) -> Path:
-        """The folder of the Unix sockets, the same for every program of this runtime folder."""
+        """The directory for Unix sockets, which stays the same across restarts of the server."""
         return private_folder(folder_for_sockets(self.path / "sockets", SOCKET_NAME_HEX + len(".sock.app")))
 
     @property
     def control(self) -> Path:
-        """The socket that serves the protocol."""
+        """The path of the socket on which the server accepts protocol calls."""
         return self.sockets / "control.sock"
 
     def tidy(self) -> None:
-        """At the program's end: give back what is outside of the folder, unless a replica still needs it."""
+        """Remove the control socket when the server exits, and the socket directory if no replica uses it."""
         sockets = self.sockets
         (sockets / "control.sock").unlink(missing_ok=True)
         with suppress(OSError):
             sockets.rmdir()
 
     def kill_all(self) -> None:
-        """Kill the program of this folder and its replicas, without asking it: for one that hangs.
+        """Kill an unresponsive server of this directory and all its replicas.
 
-        Each is known by its last argument: the program by this folder, a bridge, which outlives it, by its replica.
+        Processes are recognized by their last argument: this directory for the server, and a replica ID for a
+        shim.
         """
         replicas = [place.path.name for place in self.places()]
         for process in psutil.process_iter(["cmdline"]):
@@ -130,11 +135,11 @@ class RuntimeFolder:
                 kill_tree(found)
 
     def place(self, replica: ReplicaId) -> Place:
-        """The files of one replica, which need not exist yet."""
+        """Return the paths of a replica's files, which need not exist yet."""
         return Place(self.replicas / replica.hex(), self.sockets / f"{replica.hex()[:SOCKET_NAME_HEX]}.sock")
 
     def places(self) -> list[Place]:
-        """Those of every replica that left a folder, oldest first."""
+        """Return the paths of every replica that has a directory, oldest first."""
         known = [path for path in self.replicas.iterdir() if len(path.name) == 32]
         return [
             self.place(ReplicaId(bytes.fromhex(path.name)))
@@ -143,7 +148,7 @@ class RuntimeFolder:
 
 
 class Place:
-    """The folder and the socket of one replica."""
+    """The paths of one replica's directory, files and sockets."""
 
     def __init__(self, path: Path, endpoint: Path) -> None:
         self.path = path
@@ -152,39 +157,39 @@ class Place:
         self.status = path / "status"
         self.logs = (path / "log.0", path / "log.1")
         self.app_socket = endpoint.with_name(endpoint.name + ".app")
-        """Where a program without a sandbox may listen."""
+        """The Unix socket on which a program without a sandbox may listen."""
         self.control = endpoint.with_name(endpoint.name + ".ctl")
-        """Where the bridge takes commands to run beside its program."""
+        """The socket on which the shim accepts exec and freeze requests."""
         self.follower = endpoint.with_name(endpoint.name + ".fol")
-        """Where the follower of what it keeps listens."""
+        """The socket on which the capture sidecar listens."""
         self.ports = endpoint.with_name(endpoint.name + PORTS_SUFFIX)
-        """Where the further ports of a household are reached."""
+        """The socket through which a pod's additional ports are reached."""
         self._record = path / "record.json"
 
     def create(self, record: Record) -> None:
-        """Make the folder, with an empty scratch folder, and write the record into it."""
+        """Create the replica's directory and its scratch directories, and write its record."""
         private_folder(self.path)
         for part in (self.scratch, self.scratch / "home", self.scratch / "tmp"):
             private_folder(part)
         self.write(record)
 
     def write(self, record: Record) -> None:
-        """Remember the record."""
+        """Replace the replica's record on disk atomically."""
         write_atomically(self._record, msgspec.json.encode(record))
 
     def read(self) -> Record | None:
-        """The record, or None when it is missing or broken."""
+        """Return the replica's record, or None if it is missing or corrupt."""
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=Record)
         except (OSError, msgspec.DecodeError):
             return None
 
     def listen(self) -> socket.socket:
-        """A fresh listener on the replica's socket."""
+        """Create a listening socket at the replica's endpoint, replacing any earlier one."""
         return listen_on(self.endpoint)
 
     def clear_scratch(self) -> None:
-        """What a replica kept dies with it; so does its socket."""
+        """Delete the replica's scratch directory and sockets, keeping its record and logs."""
         self.endpoint.unlink(missing_ok=True)
         self.app_socket.unlink(missing_ok=True)
         self.ports.unlink(missing_ok=True)
@@ -193,13 +198,13 @@ class Place:
         remove_tree(self.scratch)
 
     def delete(self) -> None:
-        """Forget the replica, its logs included."""
+        """Delete all of the replica's files, including its record and logs."""
         self.clear_scratch()
         remove_tree(self.path)
 
 
 def folder_for_sockets(wanted: Path, name_bytes: int) -> Path:
-    """`wanted`, or where that is too deep for sockets with names so long, a short folder: always the same one."""
+    """Return `wanted`, or a stable short directory if socket names of `name_bytes` would not fit in it."""
     if len(os.fsencode(wanted)) + 1 + name_bytes <= SOCKET_PATH_BYTES_MAX:
         return wanted
     name = f"{_short_prefix()}{digest(os.fsencode(wanted.parent)).hex()[:12]}"
@@ -211,9 +216,9 @@ def _short_prefix() -> str:
 
 
 def clear_dead_folders() -> None:
-    """Remove the short folders of this user whose sockets nobody serves any more."""
+    """Delete this user's temporary socket directories in which nothing listens any more."""
     for folder in Path(tempfile.gettempdir()).glob(f"{_short_prefix()}*"):
-        # Whoever has just made one may not listen yet; what is somebody else's, or went meanwhile, is no concern of ours.
+        # A new directory may have no listener yet. Ignore directories that belong to others or have vanished.
         with suppress(OSError):
             found = folder.lstat()
             young = time.time() - found.st_mtime < YOUNG_FOLDER_S
@@ -223,7 +228,7 @@ def clear_dead_folders() -> None:
 
 
 def _is_served(path: Path) -> bool:
-    """Whether somebody listens there; a queue that is full is somebody's, too."""
+    """Return whether a process listens on the socket. A full backlog counts as listening."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
         asking.setblocking(False)
         try:
@@ -236,7 +241,7 @@ def _is_served(path: Path) -> bool:
 
 
 def listen_on(path: Path) -> socket.socket:
-    """A listener on a Unix socket that only its owner can reach; replaces what was there."""
+    """Create a listening Unix socket that only its owner can access, replacing any file at `path`."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -250,11 +255,12 @@ def listen_on(path: Path) -> socket.socket:
 
 
 def remove_tree(path: Path) -> None:
-    """Delete a folder even if its program took away its own rights to it. Symbolic links are not followed."""
+    """Delete a directory tree even if a program has removed its permissions. Symlinks are not followed."""
 
     def unlock(function: object, name: str, _error: object) -> None:
         target = Path(name)
-        if target != path:  # What is above is not ours to change: it may be the system's temporary folder.
+        # Never change the parent of `path`, which may be the system's temporary directory.
+        if target != path:
             target.parent.chmod(0o700)
         if target.is_symlink() or not target.is_dir():
             target.unlink(missing_ok=True)
@@ -266,7 +272,7 @@ def remove_tree(path: Path) -> None:
         if path.exists():
             shutil.rmtree(path, onerror=unlock)
     except PermissionError:
-        # What containers wrote belongs to further ids of this user, which only the engine's user namespace has.
+        # Files from containers belong to subordinate IDs, which only the engine's user namespace can delete.
         words = ["podman", "unshare", "rm", "-rf", "--", str(path)]
         if not shutil.which("podman") or subprocess.run(words, capture_output=True, cwd="/").returncode:
             raise
@@ -276,11 +282,15 @@ def remove_tree(path: Path) -> None:
 
 
 def check_artifact(artifact: str) -> Path:
-    """The folder, resolved. Raises `EnvironmentFault` when it is missing, unreadable, empty or no folder."""
+    """Validate the path of a service's artifact directory, and return it resolved.
+
+    Raises:
+        EnvironmentCallError: The path is relative, missing, unreadable, empty or not a directory.
+    """
     path = Path(artifact)
     if not path.is_absolute():
         raise fault(
-            "artifact_relative", f"{artifact!r} is no absolute path.", "Give the full path of the folder."
+            "artifact_relative", f"{artifact!r} is not an absolute path.", "Specify the full path of the directory."
         )
     try:
         path = path.resolve(strict=True)
@@ -288,19 +298,22 @@ def check_artifact(artifact: str) -> Path:
             empty = next(entries, None) is None
     except (FileNotFoundError, NotADirectoryError):
         raise fault(
-            "artifact_missing", f"There is no folder {artifact}.", "Fetch the service's object first."
+            "artifact_missing", f"The directory {artifact} does not exist.", "Fetch the service's object first."
         ) from None
     except (PermissionError, OSError) as error:
         raise fault(
-            "artifact_unreadable", f"{artifact} cannot be read: {error.strerror}.", "See its permissions."
+            "artifact_unreadable", f"{artifact} cannot be read: {error.strerror}.", "Check its permissions."
         ) from None
     if empty:
-        raise fault("artifact_empty", f"The folder {artifact} is empty.", "Deploy a folder that has files.")
+        raise fault("artifact_empty", f"The directory {artifact} is empty.", "Deploy a directory that contains files.")
     return path
 
 
 async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
-    """The preparation of kinds that use the files as they are: see that all of them can be found."""
+    """Count an artifact's files and bytes, yielding progress.
+
+    This prepares an artifact that is used as is.
+    """
     root = check_artifact(artifact)
     files = size = 0
     for folder, _, names in os.walk(root):
@@ -316,7 +329,7 @@ async def count_artifact(artifact: str) -> AsyncIterator[PrepareProgress]:
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """One process for ever: id, boot, and start time as its kernel counts."""
+    """Identifies one process despite pid reuse, by its pid, boot ID and kernel start time."""
 
     pid: int
     boot: str
@@ -324,12 +337,12 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, pid: int) -> Identity | None:
-        """Who has this id now; None when nobody does, or only a zombie."""
+        """Return the identity of the process with this pid, or None if there is none or it is a zombie."""
         started = _start_time(pid)
         return None if started is None else cls(pid, _boot(), started)
 
     def lives(self) -> bool:
-        """Whether that very process still runs."""
+        """Return whether this exact process is still running."""
         return Identity.of(self.pid) == self
 
 
@@ -355,7 +368,7 @@ def _start_time(pid: int) -> str | None:
 
 
 async def until_ended(process: Identity) -> None:
-    """Return once that process has ended. Cheap where the kernel has pidfds; otherwise it is polled."""
+    """Wait until the process has exited, using a pidfd where available and polling otherwise."""
     try:
         fd = os.pidfd_open(process.pid)
     except AttributeError:
@@ -379,7 +392,7 @@ async def until_ended(process: Identity) -> None:
 
 
 def kill(process: Identity) -> None:
-    """Kill that very process, if it still lives."""
+    """Send SIGKILL to the process if it is still running, and not to another that reuses its pid."""
     if process.lives():
         try:
             os.kill(process.pid, 9)
@@ -388,7 +401,7 @@ def kill(process: Identity) -> None:
 
 
 def tree(process: Identity) -> list[psutil.Process]:
-    """The process and everything below it."""
+    """Return the process and all its descendants, or an empty list if it has exited."""
     if not process.lives():
         return []
     try:
@@ -399,9 +412,9 @@ def tree(process: Identity) -> list[psutil.Process]:
 
 
 def kill_tree(process: Identity) -> None:
-    """Kill everything below the process, then itself: while it lives, orphans come to it and can be found."""
+    """Kill all descendants and then the process. While it lives, it adopts orphans so they can be found."""
     for _ in range(KILL_PASSES_MAX):
-        # The dead stay in the tree for as long as a parent that hangs does not wait for them.
+        # Skip zombies, which stay in the tree as long as a hung parent does not reap them.
         below = [one for one in tree(process)[1:] if Identity.of(one.pid)]
         if not below:
             break
@@ -415,7 +428,7 @@ def kill_tree(process: Identity) -> None:
 
 
 def find_by_argument(argument: str) -> list[int]:
-    """The processes that carry `argument` in their command line."""
+    """Return the pids of the processes that have `argument` in their command line."""
     found: list[int] = []
     for process in psutil.process_iter(["cmdline"]):
         if argument in (process.info["cmdline"] or []):
@@ -424,7 +437,7 @@ def find_by_argument(argument: str) -> list[int]:
 
 
 def raise_open_files() -> None:
-    """Let this program open as many files as it may."""
+    """Raise this process's soft limit on open files to its hard limit, up to `OPEN_FILES_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:

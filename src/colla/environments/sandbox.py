@@ -1,25 +1,30 @@
-"""What keeps a service's program from its computer: bubblewrap, else Landlock, else nothing. Deny by default.
+"""Isolates a service's program from its node with bubblewrap, or else with Landlock. Access is denied by
+default.
 
-**In bubblewrap** it sees /usr, the interpreter that runs colla (wherever that is installed), a few harmless files of /etc, its own
-files (read-only) under /app and its scratch folder under /scratch. It has its own users, mounts, processes, network
-(the loopback only), IPC and host name, no capability, no controlling terminal and no new user namespaces.
+**In bubblewrap** the program sees /usr, the interpreter that runs colla, a few harmless files of /etc, its
+own files read-only at /app, and its scratch directory at /scratch. It has private user, mount, PID, network
+(loopback only), IPC and UTS namespaces. It has no capabilities and no controlling terminal, and cannot create
+user namespaces.
 
-**Beside Landlock** (the fence itself is `bridge.fence`) it sees this computer's own paths: the same folders to read, its scratch folder to
-write. It has no Unix sockets but the one that it inherits, since whoever reaches those of the owner's session owns the session; TCP on its
-own port to listen, and to connect only where its ways lead.
+**Under Landlock** (applied by `shim.landlock`) the program sees host paths. It can read the same directories
+and write its scratch directory. It has no Unix sockets except the inherited one, because access to the
+sockets of the owner's session would compromise that session. It can listen only on its own TCP port and
+connect only to its outbound ports.
 
-**The system calls** that it has no need for and the kernel's bugs like best are refused by a classic BPF program (seccomp(2),
-linux/filter.h), assembled here since a library for it is not worth its weight: wrong architecture → killed; a listed call → EPERM, or
-ENOSYS where the C library has an older way to do the same; else allowed. In bubblewrap it is a second fence. Beside Landlock, which has
-no say on some things, it is `alone`: sockets are TCP or nothing, so that neither the owner's services behind Unix sockets nor UDP are
-reached; what changes files by their path without opening them, or other processes of the same user, is refused.
+**A seccomp filter** (classic BPF; seccomp(2), linux/filter.h) denies system calls that programs do not need
+and that are common in kernel exploits. It is assembled here to avoid a dependency. A wrong architecture kills
+the process. A listed call fails with EPERM, or with ENOSYS if libc has a fallback. All other calls are
+allowed. In bubblewrap the filter is a second line of defense. Under Landlock it also covers what Landlock
+cannot restrict: it allows only TCP sockets, and denies calls that change files by path without opening them
+or that affect the user's other processes.
 
-Things that were learnt and must stay:
-- started by root, the program's user id is root's outside, whatever --uid says. Files of /proc/sys are then
-  writable to it (bubblewrap covers only the folder), so that /proc is mounted read-only again.
-- --die-with-parent would follow the thread that spawned it; replicas shall outlive their environment anyway.
-- --as-pid-1 with --info-fd, so that the bridge can be signalled itself and bubblewrap is not killed instead.
-- without --new-session a program could type into the terminal of whoever started the agent (TIOCSTI).
+These details must be preserved:
+
+- If root starts the sandbox, the program is root outside it whatever --uid says, and could write to
+  /proc/sys. /proc is therefore remounted read-only.
+- --die-with-parent is not used: it follows the spawning thread, and replicas must outlive the server.
+- --as-pid-1 with --info-fd lets the server signal the shim itself rather than bubblewrap.
+- Without --new-session, a program could inject input into the agent's terminal (TIOCSTI).
 """
 
 from __future__ import annotations
@@ -44,15 +49,15 @@ APP: Final = "/app"
 SCRATCH: Final = "/scratch"
 BRIDGE: Final = "/run/colla/bridge"
 START: Final = "import sys; sys.path.append(sys.argv.pop(1)); from bridge.main import main; main()"
-"""The bridge's own folder comes last, so that none of its modules is taken for one of the standard library."""
+"""The shim's directory comes last in `sys.path`, so that it cannot shadow the standard library."""
 GROUP: Final = "/run/colla-group"
-"""The folder with the socket of the group's door."""
+"""The sandbox directory that contains the workload API socket."""
 APP_SOCKET: Final = "/scratch/tmp/app.sock"
 PACKAGES: Final = "/env"
-"""The Python packages that a service brought, installed."""
+"""The sandbox path of the virtual environment with the service's Python packages."""
 INSTALLER: Final = "/run/colla/uv"
 PORT: Final = 8080
-"""Each replica has a network of its own, so that all of them have the same port."""
+"""The default port in the sandbox. Each replica has a private network, so all can use the same one."""
 PROBE_TIMEOUT_S: Final = 10
 
 SYSTEM_FOLDERS: Final = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/nix/store", "/gnu/store")
@@ -62,7 +67,10 @@ ETC_FILES: Final = (
     "/etc/localtime", "/etc/mime.types", "/etc/protocols", "/etc/services", "/etc/fonts", "/etc/php.d", "/etc/php/conf.d",
     *(str(path) for part in ("cli/conf.d", "mods-available") for path in sorted(Path("/etc/php").glob(f"*/{part}"))),
 )  # fmt: skip
-"""Never all of /etc, nor /etc/ssl: what only root may read there, a program started by root could read. Of PHP: which extensions it has."""
+"""The parts of /etc that programs may read, including the list of PHP extensions.
+
+Never expose all of /etc or /etc/ssl: a program started by root could read their root-only files.
+"""
 ETC_WRITTEN: Final = {
     "passwd": "app:x:65534:65534:app:/scratch/home:/bin/sh\n",
     "group": "app:x:65534:\n",
@@ -80,19 +88,24 @@ for forks in range(4):
         break
 print(forks)
 """
-"""Two, where the limit counts the processes of the sandbox and no others: since Linux 5.14, and never for root."""
+"""Prints 2 if RLIMIT_NPROC counts only the sandbox's processes: since Linux 5.14, and never for root."""
 
 
-# -- which one works here -------------------------------------------------------------------------------------
+# -- choosing a sandbox --
 
 
 def find_containment(folder: Path, wanted: str) -> tuple[Bubblewrap | Landlock | None, str]:
-    """The strongest that works here, or the one that is wanted and no other; with why there is none.
+    """Find the strongest sandbox that works on this node, or the one that is required.
 
-    `wanted` is auto, bubblewrap, landlock or none. Raises `EnvironmentFault("no_sandbox")`.
+    Args:
+        wanted: `auto`, `bubblewrap`, `landlock` or `none`.
+    Returns:
+        The sandbox and "", or None and the reason why there is none.
+    Raises:
+        EnvironmentCallError: `no_sandbox` if a required sandbox does not work.
     """
     if wanted == "none":
-        return None, "it was switched off"
+        return None, "the sandbox is disabled"
     reasons = []
     for name, kind in (("bubblewrap", Bubblewrap), ("landlock", Landlock)):
         if wanted in ("auto", name):
@@ -102,21 +115,21 @@ def find_containment(folder: Path, wanted: str) -> tuple[Bubblewrap | Landlock |
             reasons.append(found)
     why_not = ", and ".join(reasons)
     if wanted != "auto":
-        raise fault("no_sandbox", f"There is no sandbox: {why_not}.", "Install bubblewrap.")
+        raise fault("no_sandbox", f"No sandbox is available: {why_not}.", "Install bubblewrap.")
     return None, why_not
 
 
 def not_contained(
     containment: Bubblewrap | Landlock | None, limits: tuple[LimitName, ...]
 ) -> tuple[str, ...]:
-    """Those of `THREATS` that remain."""
+    """Return the `THREATS` that this sandbox and these enforced limits do not prevent."""
     if containment is None:
         return tuple(THREATS)
     return (("names",) if isinstance(containment, Landlock) else ()) + bombs(limits)
 
 
 def bombs(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
-    """Those that these limits do not keep a program from."""
+    """Return the resource exhaustion threats (fork and memory bombs) that these limits do not prevent."""
     return tuple(threat for threat, limit in BOMBS.items() if limit not in limits)
 
 
@@ -124,14 +137,16 @@ def bombs(limits: tuple[LimitName, ...]) -> tuple[str, ...]:
 
 
 def interpreter() -> Path:
-    """The Python that colla runs on, outside any virtual environment."""
+    """Return the path of the Python interpreter that runs colla, outside any virtual environment."""
     base = getattr(sys, "_base_executable", None) or sys.executable
     return Path(base).resolve()
 
 
 def interpreter_folders() -> list[Path]:
-    """What this interpreter needs beyond /usr: its installation folder. A virtual environment is left out on
-    purpose, since the packages of colla are no business of a service's program."""
+    """Return the interpreter's installation directories outside /usr, which a sandbox must expose.
+
+    The virtual environment is left out on purpose, because programs must not see colla's packages.
+    """
     needed: dict[Path, None] = {}
     for folder in (Path(sys.base_prefix), Path(sys.base_exec_prefix), interpreter().parent.parent):
         for path in (folder, folder.resolve()):
@@ -145,23 +160,23 @@ def _in_usr(path: Path) -> bool:
 
 
 def _too_wide(path: Path) -> bool:
-    """Whether binding it would show what a program has no business to see."""
+    """Return whether the path is the root or contains the user's home, and so must not be exposed."""
     home = Path.home().resolve()
     return path == Path("/") or home == path or home.is_relative_to(path)
 
 
 def bridge_folder() -> Path:
-    """Where the bridge's modules are on this computer: imported here too, so that Python keeps them compiled for the replicas."""
+    """Return the host directory of the shim's modules. Importing them here keeps their bytecode cached."""
     return Path(main.__file__).resolve().parent
 
 
 def start_bridge(folder: Path) -> list[str]:
-    """The command up to the bridge's arguments, given where its modules are."""
+    """Return the command that starts the shim from the given package directory, without its arguments."""
     return [str(interpreter()), "-I", "-S", "-B", "-c", START, str(folder.parent)]
 
 
 def search_path() -> str:
-    """PATH inside: the interpreter of colla first, since its version is the same everywhere within bounds."""
+    """Return the sandbox's PATH. colla's interpreter comes first, since its version is known on all nodes."""
     folders = [
         str(interpreter().parent),
         "/usr/local/bin",
@@ -175,18 +190,21 @@ def search_path() -> str:
 
 
 class Bubblewrap:
-    """The sandbox of this computer. `find` makes sure that it really works before anybody relies on it."""
+    """Builds bubblewrap command lines. Create it with `find`, which verifies that the sandbox works."""
 
     def __init__(self, program: str, options: str, etc: Path) -> None:
         self._program = program
         self._options = options
         self._etc = etc
         self.counts_processes = False
-        """Whether `RLIMIT_NPROC` was seen to hold in it."""
+        """Whether the probe showed that `RLIMIT_NPROC` counts only the sandbox's processes."""
 
     @classmethod
     def find(cls, folder: Path) -> Bubblewrap | str:
-        """The sandbox, or why there is none. Writes the few files of its /etc under `folder`."""
+        """Probe bubblewrap, and return the sandbox or a string that says why it is unavailable.
+
+        This writes the sandbox's generated /etc files below the given directory.
+        """
         program = shutil.which("bwrap")
         if program is None:
             return "bubblewrap is not installed"
@@ -203,9 +221,9 @@ class Bubblewrap:
             test = [*arguments, str(interpreter()), "-I", "-S", "-c", "import socket" + COUNT_FORKS]
             tried = subprocess.run(test, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S)
         except (OSError, subprocess.TimeoutExpired) as error:
-            return f"bubblewrap does not work here: {error}"
+            return f"bubblewrap does not work on this node: {error}"
         if tried.returncode != 0:
-            return f"bubblewrap does not work here: {tried.stderr.strip()[-300:]}"
+            return f"bubblewrap does not work on this node: {tried.stderr.strip()[-300:]}"
         found.counts_processes = tried.stdout.strip() == "2"
         return found
 
@@ -216,11 +234,12 @@ class Bubblewrap:
         door: Path | None = None,
         more: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """The command up to the program to run inside. Paths are this computer's; `door` holds the group's socket.
+        """Return the bubblewrap command line, to which the caller appends the program. Paths are host paths.
 
-        `more` are further mounts: bubblewrap's option, what is shown, and where.
-
-        The folder is shown, not the socket: the agent makes a new one at each of its starts.
+        Args:
+            api_directory: The directory of the workload API socket. The directory is mounted rather than the
+                socket, because the agent recreates the socket at each start.
+            extra_mounts: Further mounts, as (bubblewrap option, host path, sandbox path).
         """
         command = [self._program, "--unshare-all", "--unshare-user", "--uid", "65534", "--gid", "65534"]
         command += ["--hostname", "colla", "--cap-drop", "ALL", "--new-session", "--as-pid-1", "--clearenv"]
@@ -248,7 +267,7 @@ class Bubblewrap:
         for option, path, shown_as in more:
             command += [option, str(path), shown_as]
         command += ["--remount-ro", "/run"]
-        # Last: what is mounted over a folder above one of them, as /tmp, would hide it.
+        # Mount these last, because a later mount over a parent directory such as /tmp would hide them.
         for folder in interpreter_folders():
             command += ["--ro-bind", str(folder), str(folder)]
         return [*command, "--remount-ro", "/"]
@@ -263,7 +282,12 @@ class Bubblewrap:
         packages: Path | None = None,
         kept: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """The command up to the arguments of the bridge. `kept` are the mounts for what its program keeps."""
+        """Return the command that runs the shim in bubblewrap, without the shim's arguments.
+
+        Args:
+            info_fd: The descriptor to which bubblewrap writes the shim's pid.
+            filter_fd: The descriptor from which bubblewrap reads the seccomp filter, if there is one.
+        """
         more = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
         more += kept
         command = self.arguments(artifact, scratch, door, more)
@@ -273,13 +297,13 @@ class Bubblewrap:
         return [*command, *start_bridge(Path(BRIDGE))]
 
     def installer(self, artifact: Path, place: Path, packages: Path, program: Path) -> list[str]:
-        """The command up to the arguments of `program`, which may write into `packages` and below `place`."""
+        """Return the bubblewrap prefix for running the installer `program`, with `packages` writable."""
         more = [("--bind", packages, PACKAGES), ("--ro-bind", program, INSTALLER)]
         return self.arguments(artifact, place, None, more)
 
 
 def open_filter() -> int | None:
-    """A descriptor of the system-call filter to hand to bubblewrap; None where the processor is not known."""
+    """Return a descriptor from which bubblewrap reads the seccomp filter, or None on an unknown CPU."""
     program = filter_program(os.uname().machine)
     if program is None:
         return None
@@ -296,7 +320,7 @@ READ: Final = (
     "/usr", *SYSTEM_FOLDERS, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo", "/proc/meminfo",
     "/proc/stat", "/proc/loadavg", "/proc/uptime", "/proc/version", "/proc/filesystems", "/sys/devices/system/cpu",
 )  # fmt: skip
-"""Nothing else of /proc: what others run and how they were started is no business of a service's program."""
+"""The paths that a program may read. The rest of /proc would reveal other processes' command lines."""
 DEVICES: Final = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 PROBE: Final = """
 import json, os, sys
@@ -313,22 +337,22 @@ else:
 
 
 class Landlock:
-    """The fence of this computer. `find` makes sure that it really works before anybody relies on it."""
+    """Builds Landlock policies. Create it with `find`, which verifies that Landlock works on this node."""
 
     def __init__(self, calls: bytes) -> None:
         self._calls = calls
 
     @classmethod
     def find(cls, folder: Path) -> Landlock | str:
-        """The fence, or why there is none. Tries it with two folders under `folder`."""
+        """Probe Landlock with two test directories, and return the sandbox or why it is unavailable."""
         machine = os.uname().machine
         calls = filter_program(machine, alone=True)
         if calls is None:
-            return f"system calls of {machine} are not known"
+            return f"colla has no seccomp filter for {machine}"
         abi = fence.landlock_abi()
         if abi < fence.ABI_LEAST:
             had = f"version {abi}" if abi else "none"
-            return f"the kernel has {had} of Landlock, and version {fence.ABI_LEAST} is needed (Linux 6.12)"
+            return f"Landlock ABI version {fence.ABI_LEAST} (Linux 6.12) is required, but the kernel has {had}"
         found = cls(calls)
         closed, opened = private_folder(folder / "closed"), private_folder(folder / "probe")
         tried = json.dumps(found.fence(opened, [opened], None, False) | {"ways": []})
@@ -342,13 +366,16 @@ class Landlock:
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            return f"Landlock does not work here: {error}"
-        return found if test.returncode == 0 else f"Landlock does not work here: {test.stderr.strip()[-300:]}"
+            return f"Landlock does not work on this node: {error}"
+        return found if test.returncode == 0 else f"Landlock does not work on this node: {test.stderr.strip()[-300:]}"
 
     def fence(
         self, artifact: Path, written: Sequence[Path], packages: Path | None, connect: bool
     ) -> dict[str, Any]:
-        """What the bridge has to be told; `connect`: the program may connect to its own port."""
+        """Return the policy that the shim applies to the program.
+
+        `connect` lets it connect to its own port.
+        """
         read = [*READ, *map(str, interpreter_folders()), str(artifact)]
         if packages is not None:
             read.append(str(packages))
@@ -361,13 +388,15 @@ class Landlock:
 
     @staticmethod
     def of_follower(programs: dict[str, Any], kept: str) -> dict[str, Any]:
-        """Given the program's fence, that of the follower of the folder `kept`."""
+        """Derive the capture sidecar's policy from the program's: it writes only the volume and has no
+        sockets.
+        """
         calls = filter_program(os.uname().machine, alone=True, sockets=False)
         assert calls is not None
         return programs | {"write": [kept], "connect": False, "ways": [], "filter": calls.hex()}
 
 
-# -- the filter of system calls -------------------------------------------------------------------------------
+# -- the seccomp filter --
 
 
 LOAD, JUMP_EQUAL, JUMP_AT_LEAST, RETURN = 0x20, 0x15, 0x35, 0x06
@@ -379,7 +408,7 @@ X32_BIT: Final = 0x40000000
 
 
 class Numbers(NamedTuple):
-    """One architecture: how the kernel marks it, and the calls that are refused, by name."""
+    """One CPU architecture's audit identifier, and the numbers of its denied system calls by name."""
 
     arch: int
     refused: dict[str, int]
@@ -424,7 +453,7 @@ ALONE: Final = {
         "adjtimex": 171, "clock_adjtime": 266, "sethostname": 161, "setdomainname": 162, "chroot": 51, "vhangup": 58,
     },
 }  # fmt: skip
-"""Refused beside Landlock only, whatever the arguments are."""
+"""The system calls that are denied only under Landlock, regardless of their arguments."""
 ARGUED: Final = {
     "x86_64": {
         "socket": 41, "socketpair": 53, "sendto": 44, "sendmsg": 46, "sendmmsg": 307, "prlimit64": 302,
@@ -435,9 +464,9 @@ ARGUED: Final = {
         "sched_setaffinity": 122, "utimensat": 88,
     },
 }  # fmt: skip
-"""Refused beside Landlock for some of their arguments."""
+"""The system calls that are denied under Landlock for certain arguments."""
 CLONE3: Final = 435
-"""Its flags are behind a pointer where no filter can see them; glibc falls back to clone on ENOSYS."""
+"""A filter cannot see the flags of clone3, which are behind a pointer. On ENOSYS, glibc uses clone."""
 CLONE: Final = {"x86_64": 56, "aarch64": 220}
 CLONE_NEWUSER: Final = 0x10000000
 OFFSET_FIRST_ARGUMENT, ARGUMENT_BYTES = 16, 8
@@ -445,7 +474,7 @@ JUMP_ANY_SET: Final = 0x45
 AND: Final = 0x54
 AF_INET, AF_INET6, SOCK_STREAM, SOCK_DGRAM, SOCK_TYPE_MASK, IPPROTO_TCP = 2, 10, 1, 2, 0xF, 6
 MSG_FASTOPEN: Final = 0x20000000
-"""Connects without connect(2), so that not every Landlock sees it."""
+"""This flag connects without connect(2), which not every Landlock version checks."""
 
 
 def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
@@ -453,9 +482,12 @@ def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> 
 
 
 def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> bytes | None:
-    """The filter for this kind of processor (`os.uname().machine`), or None for kinds not listed here.
+    """Assemble the seccomp BPF program for a CPU architecture, or return None if it is unsupported.
 
-    `alone`: for a program beside Landlock, without namespaces of its own. Its follower opens no `sockets` at all.
+    Args:
+        machine: The value of `os.uname().machine`.
+        for_landlock: Adds the restrictions for a program that has no namespaces of its own.
+        sockets: If False, the Landlock variant denies creating any socket, as for the capture sidecar.
     """
     numbers = ARCHITECTURES.get(machine)
     if numbers is None:
@@ -487,7 +519,7 @@ def filter_program(machine: str, alone: bool = False, sockets: bool = True) -> b
 
 
 def _judgement(name: str, refuse: bytes) -> list[bytes]:
-    """What is done with one of `ARGUED`: looks at its arguments and returns."""
+    """Return the BPF instructions that allow or deny one of `LANDLOCK_CONDITIONAL` by its arguments."""
     allow = _instruction(RETURN, ALLOW)
 
     def argument(index: int, upper: int = 0) -> bytes:
@@ -511,7 +543,7 @@ def _judgement(name: str, refuse: bytes) -> list[bytes]:
                 refuse,
                 allow,
             ]
-        case "socketpair":  # One of datagrams could be connected elsewhere afterwards.
+        case "socketpair":  # A datagram socket could be connected elsewhere afterward.
             return [
                 argument(1),
                 _instruction(AND, SOCK_TYPE_MASK),
@@ -523,9 +555,9 @@ def _judgement(name: str, refuse: bytes) -> list[bytes]:
             return flags(3)
         case "sendmsg":
             return flags(2)
-        case "prlimit64" | "sched_setaffinity":  # One's own only.
+        case "prlimit64" | "sched_setaffinity":  # Allow these only for the calling process.
             return [argument(0), _instruction(JUMP_EQUAL, 0, 1, 0), refuse, allow]
-        case "utimensat":  # Of a file that is open, where no path is given.
+        case "utimensat":  # Allow this only for an open file, without a path.
             return [
                 argument(1),
                 _instruction(JUMP_EQUAL, 0, 1, 0),
@@ -536,4 +568,4 @@ def _judgement(name: str, refuse: bytes) -> list[bytes]:
                 allow,
             ]
         case _:
-            raise ValueError(f"nothing is known of the arguments of {name}")
+            raise ValueError(f"no argument check is defined for {name}")

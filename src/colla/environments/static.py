@@ -1,12 +1,12 @@
-"""The static environment: the files of a folder over HTTP. Nothing is executed.
+"""The static environment: serves a directory's files over HTTP without executing anything.
 
-All replicas are served by the one program, each on its own Unix socket. A folder's own `404.html` answers for what is missing, and its
-`200.html` (or the page that the variable `FALLBACK` names) for every path that names no file, as applications want that do their routing in
-the browser.
+One server process serves all replicas, each on its own Unix socket. A site's `404.html` is served for missing
+files. Its `200.html`, or the page named by the `FALLBACK` variable, is served for unknown paths without a
+file extension, as single-page applications need.
 
-An entity tag is a hash of the content, so that the same file has the same tag on every replica and a client may go
-on at another one (RFC 9110). Paths never lead out of the folder, whatever symbolic links are in it; hidden files are
-not served. The folder must not change while it is served: what was found once is remembered.
+An ETag is a hash of the content, so it is the same on every replica and a client can resume at another one
+(RFC 9110). No path or symlink leads outside the directory, and hidden files are not served. Lookups are
+cached, so the directory must not change while it is served.
 """
 
 from __future__ import annotations
@@ -40,31 +40,31 @@ from colla.model.service import LimitName
 
 CHUNK_BYTES: Final = 256 << 10
 CACHED_FILE_BYTES_MAX: Final = 64 << 10
-"""Files up to this size are answered from memory."""
+"""Files up to this size are served from memory."""
 COMPRESSED_FILE_BYTES_MAX: Final = 4 << 20
-"""Texts up to this size are compressed when they are asked for first; longer ones travel as they are."""
+"""Text files up to this size are compressed on first request. Larger ones are sent uncompressed."""
 COMPRESSED_FILE_BYTES_MIN: Final = 256
-"""Shorter files gain nothing."""
+"""Smaller files are not worth compressing."""
 COMPRESSED_SHARE_MAX: Final = 0.9
-"""A compressed copy is kept when it is smaller than this share of the file."""
+"""A compressed copy is used only if it is at most this fraction of the original size."""
 CACHE_BYTES_MAX: Final = 16 << 20
-"""Contents remembered per replica."""
+"""The maximum size of each replica's content cache."""
 PATHS_MAX: Final = 2048
-"""Paths remembered per replica; a file's tag and headers with each."""
+"""The maximum number of paths, with their ETags and headers, that each replica caches."""
 PATH_BYTES_MAX: Final = 4096
 
 FALLBACK_VARIABLE: Final = "FALLBACK"
 FALLBACK_PAGE: Final = "200.html"
 MISSING_PAGE: Final = "404.html"
 CONNECTIONS_MAX: Final = 512
-"""Of one replica, so that no site takes away the connections of the others; a head that is not whole may keep a megabyte."""
+"""The connection limit per replica, so that no site starves the others. Partial headers can hold 1 MB."""
 SILENT_S_MAX: Final = 60.0
-"""A connection on which no whole request comes for so long is closed; gateways let go of theirs sooner."""
+"""A connection without a complete request for this long is closed. Gateways close theirs sooner."""
 ENCODING_HEADERS_MAX: Final = 64
-"""Different texts of Accept-Encoding that are remembered; browsers send one each."""
+"""How many distinct Accept-Encoding values are cached. Each browser sends only one."""
 
 TYPES: Final = MimeTypes()
-"""Python's own table, not the computer's, so that all replicas answer alike."""
+"""Python's built-in MIME table rather than the system's, so that all replicas respond alike."""
 for _suffix, _type in {
     ".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm", ".webp": "image/webp",
     ".avif": "image/avif", ".woff": "font/woff", ".woff2": "font/woff2", ".ttf": "font/ttf", ".md": "text/markdown",
@@ -86,13 +86,13 @@ TEXT_TYPES: Final = (
     "image/svg+xml",
 )
 COMPRESSIBLE: Final = ("application/wasm", "application/vnd.apple.mpegurl", "font/ttf", "image/x-icon")
-"""What is no text and still gains by compression."""
+"""The binary media types that benefit from compression."""
 PREPARED: Final = (("br", ".br"), ("gzip", ".gz"))
-"""Encodings whose files may lie beside a file, as build tools leave them, the best first."""
+"""The encodings and suffixes of precompressed files that build tools create, best first."""
 
 
 class Found(NamedTuple):
-    """A file that may be served."""
+    """A regular file that may be served, with its size in bytes and its modification time."""
 
     path: Path
     size: int
@@ -100,30 +100,30 @@ class Found(NamedTuple):
 
 
 class Range(NamedTuple):
-    """A part of a file, in bytes, the end excluded."""
+    """A range of bytes in a file, from `first` up to but excluding `end`."""
 
     first: int
     end: int
 
 
 class Page(NamedTuple):
-    """One representation of a file, with the headers that every answer about it carries."""
+    """One encoding of a static file, with the headers that every response for it carries."""
 
     found: Found
     tag: str
     headers: dict[str, str]
     body: bytes | None
-    """The whole content; None where it has to be read from `found`."""
+    """The whole content, or None if it must be read from the file."""
     encoded: bool
 
     @property
     def size(self) -> int:
-        """How many bytes a whole answer has."""
+        """The length in bytes of the full response body."""
         return self.found.size if self.body is None else len(self.body)
 
 
 def content_type(name: str) -> str:
-    """The media type for a file name, with its charset where it is text."""
+    """Return the Content-Type for a file name, with a UTF-8 charset for text."""
     kind, encoding = TYPES.guess_type(name, strict=False)
     if encoding:
         return ENCODINGS.get(encoding, "application/octet-stream")
@@ -135,17 +135,21 @@ def content_type(name: str) -> str:
 
 
 def is_compressible(kind: str) -> bool:
-    """Whether content of this media type becomes smaller by gzip."""
+    """Return whether content of this media type benefits from gzip."""
     return kind.endswith("; charset=utf-8") or kind in COMPRESSIBLE
 
 
 def parse_range(header: str, size: int) -> Range | None:
-    """One range of bytes. None to answer with the whole file; raises `ValueError` if it cannot be satisfied."""
+    """Parse a Range header for a file of `size` bytes. Return None if the whole file should be sent.
+
+    Raises:
+        ValueError: The range cannot be satisfied.
+    """
     unit, _, text = header.partition("=")
     first_text, dash, last_text = text.strip().partition("-")
     numbers = (first_text or "0") + (last_text or "0")
     if unit.strip().lower() != "bytes" or not dash or not (numbers.isascii() and numbers.isdigit()):
-        # Several ranges, or none that we know: the whole file is always a right answer.
+        # For multiple ranges or an unknown unit, sending the whole file is always correct.
         return None
     if not first_text:
         count = int(last_text) if last_text else 0
@@ -161,7 +165,7 @@ def parse_range(header: str, size: int) -> Range | None:
 
 
 def accepted(header: str) -> frozenset[str]:
-    """The encodings of PREPARED that an Accept-Encoding allows (RFC 9110, section 12.5.3)."""
+    """Return the `PRECOMPRESSED` encodings that an Accept-Encoding header allows (RFC 9110, 12.5.3)."""
     weights: dict[str, bool] = {}
     for part in header.lower().split(","):
         coding, _, parameters = part.partition(";")
@@ -172,7 +176,7 @@ def accepted(header: str) -> frozenset[str]:
 
 
 class Site:
-    """The files of one folder."""
+    """Resolves URL paths to the files of one directory, and caches their representations."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
@@ -181,12 +185,14 @@ class Site:
         self._bytes = 0
 
     def find(self, path: str) -> Found | str | None:
-        """A file, or the path that the client should ask for instead, or None."""
+        """Resolve a URL path to a file, to a path to redirect to (a string), or to None if it is not
+        found.
+        """
         known = self._found.get(path)
         if known is None:
             found = self._look_for(path)
             if found is None:
-                # Not remembered: there is no end to what does not exist.
+                # Misses are not cached, because their number is unbounded.
                 return None
             known = self._found[path] = found
             if len(self._found) > PATHS_MAX:
@@ -220,7 +226,7 @@ class Site:
         return Found(real, found.st_size, found.st_mtime_ns)
 
     async def page(self, found: Found, encodings: frozenset[str]) -> Page:
-        """The best representation of the file among those that the client accepts."""
+        """Return the best representation of a file among the encodings that the client accepts."""
         key = (found, encodings)
         page = self._pages.get(key)
         if page is None:
@@ -232,7 +238,7 @@ class Site:
 
     def _remember(self, key: tuple[Found, frozenset[str]], page: Page) -> None:
         if key in self._pages:
-            return  # Asked for twice at the same time.
+            return  # A concurrent request has already cached it.
         self._pages[key] = page
         self._bytes += len(page.body or b"")
         while self._bytes > CACHE_BYTES_MAX or len(self._pages) > PATHS_MAX:
@@ -256,7 +262,7 @@ class Site:
         body = gzip.compress(page.body or found.path.read_bytes(), 6, mtime=0)
         if len(body) > COMPRESSED_SHARE_MAX * found.size:
             return page
-        # Weak: another replica's zlib may make other bytes of the same content.
+        # The ETag is weak, because another replica's zlib may compress the same content differently.
         tag = f'W/"{page.tag.strip(chr(34))}-gzip"'
         page.headers.update({"Content-Encoding": "gzip", "ETag": tag})
         return page._replace(tag=tag, body=body, encoded=True)
@@ -284,7 +290,7 @@ def _hash(path: Path) -> blake3:
 
 
 def not_modified(request: web.BaseRequest, tag: str, mtime_s: int) -> bool:
-    """Whether the client's copy is still right (RFC 9110, section 13)."""
+    """Return whether a conditional request's cached copy is still valid (RFC 9110, section 13)."""
     if wanted := request.headers.get("If-None-Match"):
         tags = [text.strip().removeprefix("W/") for text in wanted.split(",")]
         return "*" in tags or tag.removeprefix("W/") in tags
@@ -297,7 +303,7 @@ def not_modified(request: web.BaseRequest, tag: str, mtime_s: int) -> bool:
 
 
 class Refusing(asyncio.Protocol):
-    """Closes the connection: a client that is turned away at once asks another replica."""
+    """Aborts every connection immediately, so that the client tries another replica."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -305,7 +311,7 @@ class Refusing(asyncio.Protocol):
 
 
 class StaticReplica:
-    """One site on one Unix socket. Ends only when it is stopped."""
+    """Serves one static site on one Unix socket until it is stopped."""
 
     def __init__(self, spec: ReplicaSpec, place: Place, root: Path) -> None:
         self.handle = "static"
@@ -319,7 +325,7 @@ class StaticReplica:
         self._ended: asyncio.Future[Exit] = asyncio.get_running_loop().create_future()
 
     async def open(self) -> None:
-        """Begin to serve. Raises `OSError`."""
+        """Start serving on the replica's endpoint. Raises `OSError`."""
         loop = asyncio.get_running_loop()
         self._listener = await loop.create_unix_server(self._connection, sock=self._place.listen())
 
@@ -327,13 +333,15 @@ class StaticReplica:
         return self._server() if len(self._server.connections) < CONNECTIONS_MAX else Refusing()
 
     async def until_listening(self) -> None:
-        """It listens from the start."""
+        """Return immediately, because the site listens from the start."""
 
     async def until_exit(self) -> Exit:
         return await asyncio.shield(self._ended)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Accept no more; requests that are being answered have the grace, idle connections end at once."""
+        """Stop accepting, close idle connections, and give requests in progress `grace_s` seconds to
+        finish.
+        """
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -344,22 +352,22 @@ class StaticReplica:
                 self._ended.set_result(Exit(reason="stopped", code=0))
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """There is no program that could hear it; not claimed."""
+        """Do nothing, because there is no program to signal. The capability is not declared."""
 
     async def check_problem(self) -> str:
-        """No command could run; not claimed."""
+        """Return "", because no health check command can run. The capability is not declared."""
         return ""
 
     def why_not_listening(self) -> str:
         return ""
 
     def stats(self) -> ReplicaStats:
-        """The program serves all sites: what one of them uses cannot be told apart."""
+        """Return empty statistics, because all sites share one process and cannot be measured separately."""
         return ReplicaStats(replica=self._spec.replica)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method not in ("GET", "HEAD"):
-            return web.Response(status=405, headers={"Allow": "GET, HEAD"}, text="405: only GET and HEAD\n")
+            return web.Response(status=405, headers={"Allow": "GET, HEAD"}, text="405: only GET and HEAD are allowed\n")
         found = self._site.find(request.path)
         if found is None:
             return await self._missing(request)
@@ -372,7 +380,7 @@ class StaticReplica:
 
     async def _missing(self, request: web.BaseRequest) -> web.StreamResponse:
         name = self._spec.specification.env.get(FALLBACK_VARIABLE, FALLBACK_PAGE).strip("/")
-        # A path with a suffix names a file: a page instead of it would only hide that it is missing.
+        # A path with an extension names a file, and a fallback page would hide that it is missing.
         if "." not in request.path.rpartition("/")[2] and isinstance(
             page := self._site.find(f"/{name}"), Found
         ):
@@ -382,7 +390,7 @@ class StaticReplica:
             if told.body is not None:
                 kind = {"Content-Type": told.headers["Content-Type"]}
                 return web.Response(status=404, body=told.body, headers=kind)
-        return web.Response(status=404, text="404: there is no such page here\n")
+        return web.Response(status=404, text="404: page not found\n")
 
     def _accepted(self, header: str) -> frozenset[str]:
         encodings = self._encodings.get(header)
@@ -395,7 +403,7 @@ class StaticReplica:
     async def _send(self, request: web.BaseRequest, found: Found) -> web.StreamResponse:
         headers = request.headers
         asked = headers.get("Range") if request.method == "GET" else None
-        # A part is one of the file as it is, never of a compressed copy.
+        # A range always refers to the original file, never to a compressed copy.
         encodings = frozenset[str]() if asked else self._accepted(headers.get("Accept-Encoding", ""))
         page = await self._site.page(found, encodings)
         if not_modified(request, page.tag, found.mtime_ns // 10**9):
@@ -426,7 +434,7 @@ class StaticReplica:
             while left:
                 chunk = await asyncio.to_thread(file.read, min(CHUNK_BYTES, left))
                 if not chunk:
-                    raise OSError(f"{page.found.path} became shorter while it was sent")
+                    raise OSError(f"{page.found.path} was truncated while it was being sent")
                 await response.write(chunk)
                 left -= len(chunk)
         await response.write_eof()
@@ -434,7 +442,7 @@ class StaticReplica:
 
 
 class StaticDriver:
-    """Serves folders; see `Driver`."""
+    """The `EnvironmentDriver` that serves static sites."""
 
     def __init__(self, instance: str) -> None:
         raise_open_files()
@@ -460,8 +468,8 @@ class StaticDriver:
         if fallback is not None and not isinstance(Site(root).find(f"/{fallback.strip('/')}"), Found):
             raise fault(
                 "fallback_missing",
-                f"{FALLBACK_VARIABLE} names {fallback!r}, which is no file of the service.",
-                "Name a page of the folder, as in index.html.",
+                f"{FALLBACK_VARIABLE} is set to {fallback!r}, which is not one of the service's files.",
+                "Set it to a page in the directory, such as index.html.",
             )
 
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
@@ -473,15 +481,15 @@ class StaticDriver:
         return replica
 
     async def adopt(self, spec: ReplicaSpec, place: Place, handle: str) -> StaticReplica | None:
-        """The files are still there, so that the new program simply serves them again."""
+        """Recover a replica by serving its files again."""
         return await self.launch(spec, place)
 
     async def abandon(self, place: Place) -> None:
-        """Nothing outlives the program."""
+        """Do nothing, because a static replica cannot outlive the server."""
 
     async def close(self) -> None:
-        """Nothing runs beside the replicas."""
+        """Do nothing, because this driver has no helper processes."""
 
     def logs(self, place: Place, after: int) -> list[LogLine]:
-        """Nothing is executed, so that nothing is written."""
+        """Return no lines, because a static site has no program that could log."""
         return []

@@ -1,13 +1,13 @@
-"""The wasm environment: WASI modules that answer HTTP by the CGI convention, an instance per request (RFC 3875, "WAGI").
+"""The wasm environment: runs WASI modules as CGI programs, one instance per request (RFC 3875, "WAGI").
 
-A module can do nothing but compute, read its bundle and answer: it gets no network, no writable file and no clock of others. So it
-is what code of people one does not know should be written for. This driver checks and has modules compiled, once; the replica itself is
-a process of the process environment that runs `wasm_runner`, so that listener, log, limits and recovery are the same as for any program.
-It needs no consent without bubblewrap: the module is contained by WebAssembly itself.
+A module can only compute, read its own files and respond. It has no network and no writable files, so this is
+the environment for untrusted code. It needs no consent without bubblewrap, because WebAssembly itself is the
+sandbox. This driver validates and compiles modules. The replica is a `wasm_runner` process in the process
+environment, so the listener, log, limits and recovery work as for any program.
 
-Compiling somebody's module takes time and memory that its author chooses, so it happens in a process of its own with bounds on both. The
-code is kept under the hash of the module and all that it depends on (wasmtime's version, the machine), in a folder that its owner alone
-can write: machine code is trusted when it is loaded.
+A module's author controls how much time and memory compilation takes, so it runs in a separate process with
+limits on both. Compiled code is cached under the module's hash, the wasmtime version and the CPU
+architecture. Only the owner can write the cache, because machine code is trusted when it is loaded.
 """
 
 from __future__ import annotations
@@ -42,25 +42,25 @@ from colla.model.ids import digest
 from colla.model.service import LimitName, Limits
 
 PROCESS_MEMORY_BYTES: Final = 128 << 20
-"""What one of its processes needs beside its instances (measured: 45 MB, and answers on their way)."""
+"""The memory that one runner process needs besides its instances (measured: 45 MB, plus responses)."""
 OWN_ENFORCED: Final[tuple[LimitName, ...]] = ("memory_bytes",)
 SUFFIX: Final = ".wasm"
 MODULE_BYTES_MAX: Final = 64 << 20
 MODULES_MAX: Final = 8
-"""Modules at the top of one folder."""
+"""The maximum number of modules at the top level of an artifact."""
 KEPT_MAX: Final = 64
-"""Compiled modules kept per runtime folder; those unused for longest go first."""
+"""How many compiled modules are cached per runtime directory. The least recently used are evicted."""
 _MAGIC: Final = b"\0asm"
 _CORE: Final = b"\1\0\0\0"
 
 
 class WasmDriver:
-    """Runs modules; see `Driver`."""
+    """The `EnvironmentDriver` that runs WebAssembly modules."""
 
     def __init__(self, instance: str, folder: RuntimeFolder) -> None:
-        """Raises `EnvironmentFault` where nothing can be run."""
+        """Create the driver. Raises `EnvironmentCallError` on systems other than Linux."""
         if sys.platform != "linux":
-            raise fault("not_supported", "The wasm environment runs on Linux only so far.")
+            raise fault("not_supported", "The wasm environment is supported only on Linux.")
         self._processes = ProcessDriver(instance, folder, "none")
         self._cache = ModuleCache(private_folder(folder.path / "compiled"))
         inner = self._processes.info.limits_enforced
@@ -74,7 +74,7 @@ class WasmDriver:
                     "command": {
                         "type": "array",
                         "items": {"type": "string"},
-                        "description": "the module, its arguments",
+                        "description": "the module, followed by its arguments",
                     },
                     "env": {"type": "object", "additionalProperties": {"type": "string"}},
                 },
@@ -83,7 +83,7 @@ class WasmDriver:
             network_modes=("isolated",),
             limits_enforced=tuple(enforced),
             capabilities=("prepare", "recover", "logs", "stats", "secrets"),
-            # It has no files, processes or network to do harm with, and its memory the runner itself counts.
+            # A module has no access to files, processes or the network, and the runner limits its memory.
             not_contained=(),
         )
 
@@ -91,12 +91,12 @@ class WasmDriver:
         wanted = spec.specification
         read_module(find_module(check_artifact(spec.artifact), wanted.command))
         if wanted.services_used or wanted.outgoing:
-            text = f"{wanted.name} wants to use other services, and a module has no sockets."
+            text = f"{wanted.name} declares `uses`, but a WebAssembly module cannot open connections."
             raise fault("not_supported", text, "Deploy it without `uses`, or as a program or a container.")
         check_words(wanted.command, spec.variables)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Compile what is at the top of the folder, once."""
+        """Compile and cache the modules at the top level of the artifact."""
         for module in modules_of(check_artifact(artifact)):
             await self._cache.compiled(module)
         async for progress in count_artifact(artifact):
@@ -119,7 +119,7 @@ class WasmDriver:
         )
         limits = Limits(wanted.limits.cpus, wanted.limits.memory_bytes + processes * PROCESS_MEMORY_BYTES, 0)
         env = {CONFIG_VARIABLE: config.encode()}
-        # No door to the group: WASI's first preview opens no sockets, and the token would only be one thing more to lose.
+        # The module gets no workload API: WASI preview 1 has no sockets, so the token could only leak.
         inner = runner_spec(spec, "colla.environments.wasm_runner", env, limits)
         return self._as_wasm(await self._processes.launch(inner, place), spec)
 
@@ -131,7 +131,7 @@ class WasmDriver:
         await self._processes.abandon(place)
 
     async def close(self) -> None:
-        """Nothing runs beside the replicas."""
+        """Do nothing, because this driver has no helper processes."""
 
     def logs(self, place: Place, after: int) -> list[LogLine]:
         return self._processes.logs(place, after)
@@ -146,35 +146,39 @@ class WasmDriver:
 
 
 def modules_of(folder: Path) -> list[Path]:
-    """The modules at the top of the folder, sorted."""
+    """Return up to `MODULES_MAX` `.wasm` files at the top level of a directory, sorted by name."""
     found = sorted(path for path in folder.iterdir() if path.suffix == SUFFIX and path.is_file())
     return found[:MODULES_MAX]
 
 
 def find_module(folder: Path, command: tuple[str, ...]) -> Path:
-    """The module that a specification means. Raises `EnvironmentFault`."""
+    """Return the module that `command` names, or the directory's only module if there is no command.
+
+    Raises:
+        EnvironmentCallError: `module_missing` if the module does not exist or is ambiguous.
+    """
     if not command:
         found = modules_of(folder)
         if len(found) == 1:
             return found[0]
         what = "no module" if not found else f"{len(found)} modules"
         raise fault(
-            "module_missing", f"There is {what} at the top of the folder.", "Name one as the command."
+            "module_missing", f"Expected one module at the top level of the directory, but found {what}.", "Specify the module as the command."
         )
     path = (folder / command[0]).resolve()
     if not path.is_relative_to(folder.resolve()) or not path.is_file():
-        raise fault("module_missing", f"There is no module {command[0]!r} in the folder.", "Deploy it anew.")
+        raise fault("module_missing", f"The directory has no module {command[0]!r}.", "Deploy the service again.")
     return path
 
 
 def read_module(path: Path) -> bytes:
-    """The module's bytes, when they can be one. Raises `EnvironmentFault`."""
+    """Return a module's bytes. Raises `EnvironmentCallError` if it is too large or not a core module."""
     if path.stat().st_size > MODULE_BYTES_MAX:
         raise fault("module_too_large", f"{path.name} is larger than {MODULE_BYTES_MAX >> 20} MiB.")
     data = path.read_bytes()
     if data[:4] != _MAGIC:
         raise fault(
-            "module_malformed", f"{path.name} is no WebAssembly module.", "Compile it for wasm32-wasi."
+            "module_malformed", f"{path.name} is not a WebAssembly module.", "Compile it for wasm32-wasi."
         )
     if data[4:8] != _CORE:
         raise fault(
@@ -186,14 +190,17 @@ def read_module(path: Path) -> bytes:
 
 
 class ModuleCache:
-    """The compiled modules of one environment program."""
+    """An on-disk cache of WebAssembly modules that were compiled to machine code."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._locks: dict[Path, asyncio.Lock] = {}
 
     async def compiled(self, module: Path) -> Path:
-        """The file with the module's machine code, made now if it is not there. Raises `EnvironmentFault`."""
+        """Return the path of the module's machine code, compiling it if needed.
+
+        Raises `EnvironmentCallError`.
+        """
         data = await asyncio.to_thread(read_module, module)
         target = self._folder / f"{digest(data).hex()[:40]}-{_tag()}.cwasm"
         lock = self._locks.setdefault(target, asyncio.Lock())
@@ -238,6 +245,6 @@ async def _compile(module: Path, target: Path) -> None:
     if process.returncode != 0:
         fresh.unlink(missing_ok=True)
         lines = said.decode(errors="replace").strip().splitlines()
-        reason = lines[-1][:300] if lines else f"it ended with {process.returncode}"
+        reason = lines[-1][:300] if lines else f"the compiler exited with code {process.returncode}"
         raise fault("module_not_compiled", f"{module.name} cannot be compiled: {reason}")
     fresh.replace(target)

@@ -1,15 +1,14 @@
-"""What a WebAssembly replica runs: HTTP on the inherited listener, one instance of the module per request.
+"""The process of a WebAssembly replica: serves HTTP with one instance of the module per request.
 
-`python -m colla.environments.wasm_runner` is started by the process environment's bridge, which owns listener, log and
-limits; what to run is in the variable COLLA_RUNNER, since everybody on a computer may read command lines. It forks as many
-processes as the computer gives it processors; each runs a bounded number of instances at once in threads. An instance sees
-its variables, its request on stdin, and the bundle read-only at `/`; nothing else is opened for it. Its memory is bounded
-exactly, its tables too, its time by epochs, its answer by the size that files may have.
+The process environment's shim starts `python -m colla.environments.wasm_runner` and owns the listener, log
+and limits. The configuration is in the variable COLLA_RUNNER, because command lines are visible to all users.
+The runner forks one worker per available CPU, and each runs a bounded number of instances in threads. An
+instance sees only its variables, the request body on stdin, and the artifact read-only at `/`. Its memory and
+tables are limited exactly, its time by wasmtime epochs, and its output by the file size limit.
 
-With two arguments, MODULE TARGET, it compiles a module instead: compiling and running must agree in every option of the engine.
-
-Linux only so far: requests and answers travel in memory files (memfd), since callbacks from foreign threads cost twice as
-much as a whole instance.
+With the arguments MODULE TARGET, the program compiles a module instead, which guarantees the same engine
+options for compiling and running. It works only on Linux, because requests and responses are passed in memfd
+files; callbacks from foreign threads would cost twice as much as a whole instance.
 """
 
 from __future__ import annotations
@@ -36,57 +35,57 @@ from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, Wasi
 REQUEST_BYTES_MAX: Final = 8 << 20
 ANSWER_BYTES_MAX: Final = 16 << 20
 SAID_BYTES_MAX: Final = 16 << 10
-"""Of one request's stderr that reaches the log."""
+"""How much of one request's stderr is copied to the log."""
 REQUEST_S_MAX: Final = 30.0
 EPOCH_S: Final = 0.05
 INSTANCE_BYTES_LEAST: Final = 32 << 20
-"""No more instances run at once than have this much each (unless the replica has less in all)."""
+"""Concurrency is limited so that each instance has this much memory, unless the replica has less."""
 INSTANCES_AT_ONCE_MAX: Final = 8
 TABLES_MAX: Final = 8
 TABLE_ELEMENTS_MAX: Final = 1 << 20
-"""Of all tables of an instance; 8 bytes each, which its memory does not count."""
+"""The limit for all tables of an instance. Each element takes 8 bytes outside its memory limit."""
 WAITING_MAX: Final = 256
-"""Requests that wait for an instance; more are told to come back."""
+"""The maximum number of pending requests. Further requests get status 503."""
 PROCESSES_MAX: Final = 4
 EX_SOFTWARE: Final = 70
 CONFIG_VARIABLE: Final = "COLLA_RUNNER"
 LISTENER: Final = 3
-"""The first inherited socket (systemd's LISTEN_FDS)."""
+"""The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
 COMPILE_S_MAX: Final = 120
 COMPILE_BYTES_MAX: Final = 4 << 30
-"""Address space of the compiling process."""
+"""The address space limit of the compiler process."""
 WASI: Final = "wasi_snapshot_preview1"
 
 
 class RunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What the driver tells the runner; JSON in base 64 in its environment."""
+    """The configuration that the wasm driver passes to the runner, as Base64 JSON in a variable."""
 
     module: str
-    """The compiled module."""
+    """The path of the compiled module."""
     name: str
     folder: str
     arguments: tuple[str, ...]
     env: dict[str, str]
     memory_bytes: int
-    """Of all instances of this replica together."""
+    """The memory limit for all instances of this replica together."""
     processes: int
     request_s: float = REQUEST_S_MAX
-    """How long one request may take."""
+    """The time limit for one request, in seconds."""
 
     def encode(self) -> str:
         return base64.urlsafe_b64encode(msgspec.json.encode(self)).decode()
 
 
 def instances_at_once(memory_bytes: int, processes: int) -> int:
-    """How many instances one process runs at once, so that all of them have enough memory."""
+    """Return how many instances each worker process may run at once within the replica's memory limit."""
     return max(1, min(INSTANCES_AT_ONCE_MAX, memory_bytes // processes // INSTANCE_BYTES_LEAST))
 
 
 class Instances:
-    """Runs the module once per call. Calls may come from several threads."""
+    """Runs a fresh instance of a compiled WebAssembly module for each call. Calls are thread-safe."""
 
     def __init__(self, config: RunnerConfig) -> None:
-        """Raises `WasmtimeError` when the compiled module cannot be loaded."""
+        """Load the compiled module. Raises `WasmtimeError` if that fails."""
         self._config = config
         self._engine = make_engine()
         linker = Linker(self._engine)
@@ -96,7 +95,7 @@ class Instances:
         self._memory_bytes = config.memory_bytes // at_once
 
     def keep_time(self) -> None:
-        """Let epochs pass for as long as the process lives."""
+        """Start the background thread that advances wasmtime's epoch, which enforces time limits."""
 
         def tick() -> None:
             while True:
@@ -106,7 +105,11 @@ class Instances:
         threading.Thread(target=tick, name="epochs", daemon=True).start()
 
     def call(self, env: dict[str, str], body: bytes) -> tuple[bytes, str]:
-        """What it wrote on stdout, and why it ended badly (empty when it ended well). Its stderr goes to ours."""
+        """Run the module once with these variables and `body` on stdin. Its stderr is copied to the log.
+
+        Returns:
+            The module's stdout, and why it failed ("" if it succeeded).
+        """
         files = [os.memfd_create(name) for name in ("in", "out", "err")]
         store = Store(self._engine)
         try:
@@ -147,7 +150,7 @@ class Instances:
             start = instance.exports(store)["_start"]
             start(store)  # type: ignore[operator]
         except ExitTrap as end:
-            return f"it ended with code {end.code}" if end.code else ""
+            return f"the module exited with code {end.code}" if end.code else ""
         except (Trap, WasmtimeError) as error:
             reason = str(error).strip().splitlines()
             return reason[-1][:200] if reason else type(error).__name__
@@ -155,7 +158,7 @@ class Instances:
 
 
 class Door:
-    """Speaks HTTP in front of the instances of one process."""
+    """Serves HTTP requests in one worker process by running module instances in a thread pool."""
 
     def __init__(self, instances: Instances, at_once: int, request_s: float) -> None:
         self._instances = instances
@@ -166,14 +169,14 @@ class Door:
         self._stuck = 0
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """One request."""
+        """Run the module for one HTTP request, and return its response or an error response."""
         body = b""
         if request.body_exists:
             body = await request.content.read(REQUEST_BYTES_MAX + 1)
             while not request.content.at_eof() and len(body) <= REQUEST_BYTES_MAX:
                 body += await request.content.read(REQUEST_BYTES_MAX + 1 - len(body))
             if len(body) > REQUEST_BYTES_MAX:
-                return _plain(413, f"413: a request may have {REQUEST_BYTES_MAX >> 20} MiB")
+                return _plain(413, f"413: the request body exceeds {REQUEST_BYTES_MAX >> 20} MiB")
         if self._waiting >= WAITING_MAX:
             return _plain(503, "503: too many requests at once")
         try:
@@ -192,21 +195,21 @@ class Door:
         try:
             return _response(request.method, await self._called(env, body))
         except TimeoutError:
-            return _plain(504, f"504: no answer within {self._request_s:g} s")
+            return _plain(504, f"504: no response within {self._request_s:g} s")
         except BadOutput as error:
             print(f"{request.method} {request.path}: {error}", file=sys.stderr, flush=True)
-            return _plain(500, "500: the program did not answer")
+            return _plain(500, "500: the program did not return a valid response")
         finally:
             self._waiting -= 1
 
     async def _called(self, env: dict[str, str], body: bytes) -> Answer:
         call = asyncio.get_running_loop().run_in_executor(self._threads, self._instances.call, env, body)
-        # Epochs end a program that computes; one that sleeps in WASI is beyond their reach.
+        # Epochs interrupt a module that computes, but not one that sleeps in a WASI call.
         done, _ = await asyncio.wait([call], timeout=(self._waiting // self._at_once + 2) * self._request_s)
         if not done:
             self._stuck += 1
             if self._stuck >= self._at_once:
-                print("every instance hangs; this replica ends", file=sys.stderr, flush=True)
+                print("all instances are stuck, so this replica exits", file=sys.stderr, flush=True)
                 os._exit(EX_SOFTWARE)
             call.add_done_callback(lambda _: self._freed())
             raise TimeoutError
@@ -239,7 +242,7 @@ def _plain(status: int, text: str) -> web.Response:
 
 
 async def _serve(config: RunnerConfig, instances: Instances, listener: socket.socket) -> None:
-    """Answer requests until SIGTERM; those that are being answered are answered."""
+    """Serve requests until SIGTERM, and then finish those in progress."""
     loop = asyncio.get_running_loop()
     ending = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -263,7 +266,7 @@ def _one_process(config: RunnerConfig) -> int:
 
 
 def _all_processes(config: RunnerConfig) -> int:
-    """Fork the processes; when one ends by itself, all end with it, and the executor decides what follows."""
+    """Fork the workers and wait. If one exits unexpectedly, stop all and let the executor decide."""
     children = []
     for _ in range(config.processes):
         child = os.fork()
@@ -294,14 +297,14 @@ def _guarded(config: RunnerConfig) -> int:
     try:
         return _one_process(config)
     except (WasmtimeError, OSError) as error:
-        print(f"it cannot be served: {error}", file=sys.stderr, flush=True)
+        print(f"the module cannot be served: {error}", file=sys.stderr, flush=True)
         return EX_SOFTWARE
 
 
-# -- a request as variables, a program's output as an answer: the Common Gateway Interface (RFC 3875) ---------
+# -- the Common Gateway Interface (RFC 3875): requests as variables, and output as responses --
 
 
-# What a program writes is judged strictly, since it becomes the head of an HTTP answer.
+# A module's output is validated strictly, because it becomes the head of an HTTP response.
 
 
 HEAD_BYTES_MAX: Final = 64 << 10
@@ -322,15 +325,15 @@ OF_THE_CONNECTION: Final = frozenset(
         "content-length",
     )
 )
-"""Headers that belong to the connection: the one who speaks HTTP sets them."""
+"""The headers that belong to the connection, which only the HTTP server may set."""
 
 
 class BadOutput(Exception):
-    """What the program wrote is no answer; says why."""
+    """A module failed, or its output is not a valid CGI response. The message says why."""
 
 
 class Answer(NamedTuple):
-    """An answer to be sent."""
+    """The HTTP status, headers and body that were parsed from a module's output."""
 
     status: int
     headers: tuple[tuple[str, str], ...]
@@ -346,7 +349,10 @@ def variables(
     headers: Iterable[tuple[str, str]],
     body_bytes: int,
 ) -> dict[str, str]:
-    """The meta-variables of RFC 3875, section 4.1. `path` is decoded, `query` is not. Raises `ValueError` when too long."""
+    """Return the CGI meta-variables for a request (RFC 3875, section 4.1).
+
+    `path` must be percent-decoded and `query` must not be. Raises `ValueError` if the variables are too long.
+    """
     name, _, port = host.partition(":")
     result = {
         "GATEWAY_INTERFACE": "CGI/1.1",
@@ -380,7 +386,11 @@ def variables(
 
 
 def understand(output: bytes) -> Answer:
-    """Read what a program wrote: a head, an empty line, the body. Raises `BadOutput`."""
+    """Parse a module's stdout as a CGI response: headers, an empty line, and the body.
+
+    Raises:
+        InvalidCgiOutputError: The output is malformed.
+    """
     end = _ENDS.search(output, 0, HEAD_BYTES_MAX)
     if end is None:
         what = "nothing" if not output else "no empty line after its headers"
@@ -416,23 +426,27 @@ def understand(output: bytes) -> Answer:
 
 
 def make_engine() -> Engine:
-    """The engine that compiled code is for. Compiling and running must agree in every option."""
+    """Create the wasmtime engine. Compiling and running must use identical options."""
     config = Config()
     config.epoch_interruption = True
     return Engine(config)
 
 
 def check_imports(module: Module) -> None:
-    """Raise `ValueError` when the module needs what WASI does not give, or cannot be started."""
+    """Raise `ValueError` if the module imports anything besides WASI or does not export `_start`."""
     foreign = sorted({f"{one.module}.{one.name}" for one in module.imports if one.module != WASI})
     if foreign:
-        raise ValueError(f"it imports {', '.join(foreign[:3])}, and WASI preview 1 is all that there is")
+        raise ValueError(f"it imports {', '.join(foreign[:3])}, but only WASI preview 1 is available")
     if not any(one.name == "_start" for one in module.exports):
         raise ValueError("it exports no _start: compile it as a program (command), not as a library")
 
 
 def compile_module(source: str, target: str) -> int:
-    """Write its machine code; the reason of a failure is the last line on stderr."""
+    """Compile the module at `source` to machine code at `target`, under CPU and memory limits.
+
+    Returns:
+        The exit code. On failure, the reason is the last line on stderr.
+    """
     resource.setrlimit(resource.RLIMIT_CPU, (COMPILE_S_MAX, COMPILE_S_MAX))
     if sys.platform == "linux":
         resource.setrlimit(resource.RLIMIT_AS, (COMPILE_BYTES_MAX, COMPILE_BYTES_MAX))
@@ -447,13 +461,13 @@ def compile_module(source: str, target: str) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    """Compile, or serve until SIGTERM; returns the exit code."""
+    """Compile a module if arguments are given, or else serve until SIGTERM. Return the exit code."""
     if arguments:
         return compile_module(*arguments)
     encoded = os.environ.pop(CONFIG_VARIABLE)
     config = msgspec.json.decode(base64.urlsafe_b64decode(encoded), type=RunnerConfig)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    # Also a memory file: an instance that writes more gets EFBIG (Python ignores SIGXFSZ).
+    # This also limits memfd files: an instance that writes more gets EFBIG (Python ignores SIGXFSZ).
     resource.setrlimit(resource.RLIMIT_FSIZE, (ANSWER_BYTES_MAX, ANSWER_BYTES_MAX))
     return _all_processes(config) if config.processes > 1 else _guarded(config)
 

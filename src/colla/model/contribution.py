@@ -1,4 +1,7 @@
-"""What a node's owner gives to the group. The owner alone decides; the executor enforces."""
+"""The resources that a node's owner contributes to the group.
+
+Only the owner decides; the executor enforces.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,19 @@ from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
 STRANGER_PROCESSES_MAX = 1024
-"""A service chooses its own limit of processes, and nothing is reserved for them: a stranger's could choose all there are."""
+"""The highest process limit for an untrusted member's service.
+
+A service sets its own limit and processes are not reserved, so it could otherwise take them all.
+"""
 REPLICAS_GIVEN_MAX = 4096
 ENCODED_BYTES_MAX = 2048
-"""Every announcement carries the whole contribution."""
+"""The largest encoded contribution, in bytes. Every announcement carries the whole contribution."""
 ISOLATIONS: Final = ("none", "landlock", "bubblewrap", "container", "webassembly", "nothing-executed")
-"""How an environment keeps a service from the rest of the computer, the weakest first."""
+"""The levels at which an environment can isolate a service from the host, weakest first."""
 
 
 class AgentKind(enum.StrEnum):
-    """The five kinds of agents; a node carries any subset."""
+    """The five kinds of agent. A node runs any subset of them."""
 
     USER = "user"
     REPOSITORY = "repository"
@@ -39,20 +45,27 @@ ALL_AGENTS: tuple[AgentKind, ...] = tuple(AgentKind)
 
 @public_names(legacy_names.CONTRIBUTION_FIELDS, {"gateway": legacy_names.LAN_GATEWAY_PREFIXES})
 class Contribution(msgspec.Struct, frozen=True):
-    """What one node offers. The default gives nothing but the member's own door to the group.
+    """The agents and resources that one node offers to the group. The default runs only the user agent.
 
-    `cpus`: the cores that a replica may use at most. `memory_bytes`, `disk_bytes`: what replicas and objects together may use. `environments`
-    names the kinds of execution environment that may run. `members` lists (by their ids, in hexadecimal digits) whose
-    services may run here, an empty tuple meaning everybody's; `own_only` restricts to the owner's services.
-    `unsandboxed` lets the process environment run without a sandbox. `relay` is the URL of the relay that this
-    node runs. `address` tells where others reach this computer, as `example.org` or `203.0.113.7:4242`, where it
-    cannot know by itself: behind a router with a port forwarded to it. `paused` refuses new replicas and stops
-    the running ones at once; `draining` refuses new ones and lets replicas move first. `denied_members` never run here,
-    whoever else may. Services that ask for one of `denied_labels` do not run here; with `only_labels` only those do that
-    ask for one of them. `strangers` is the weakest isolation (of `ISOLATIONS`) for services of others than the owner and
-    `members`; empty: any. `outgoing` lets services reach the Internet that ask for it; unset, as it was before there was such
-    a thing, is no. `exec` lets those who may change a service run commands beside its replicas; unset is no, too.
-    `share_percent` of the cores, the memory, the disk and the replicas may be taken by any one other member.
+    Resources: `cpus` is the most cores that one replica may use. `memory_bytes` and `disk_bytes` are totals
+    for all replicas and objects. Any one other member may use `share_percent` of the cores, memory, disk and
+    replicas. `environments` lists the kinds of execution environment that may run, and `unsandboxed` lets the
+    process environment run without a sandbox.
+
+    Admission: `allowed_members` lists, by hexadecimal id, the members whose services may run here; empty
+    means everyone. `own_only` allows only the owner's services, and `denied_members` overrides any
+    permission. Services that request one of `denied_labels` are refused, and if `allowed_labels` is set, a
+    service must request one of those. `min_isolation` (one of `ISOLATIONS`; empty means any) applies to the
+    services of everyone but the owner and `allowed_members`.
+
+    Permissions: `egress` lets services that request it reach the Internet. `exec` lets members who may change
+    a service run commands in its replicas. For both, unset means no.
+
+    Networking: `relay` is the URL of the relay that this node runs. `address` is the node's public address,
+    such as `example.org` or `203.0.113.7:4242`, for a node behind a router with a forwarded port.
+
+    State: `paused` refuses new replicas and stops running ones at once. `draining` refuses new replicas and
+    lets running ones move first.
     """
 
     agents: tuple[AgentKind, ...] = (AgentKind.USER,)
@@ -77,14 +90,14 @@ class Contribution(msgspec.Struct, frozen=True):
     outgoing: bool | msgspec.UnsetType = msgspec.UNSET
     exec: bool | msgspec.UnsetType = msgspec.UNSET
     awaits_sandbox: bool | msgspec.UnsetType = msgspec.UNSET
-    """Whether `process` joins the environments as soon as bubblewrap works here."""
+    """Whether to add the `process` environment as soon as bubblewrap works on this node."""
     share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     upload_bytes_per_s: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
-    """How fast the data that services keep are sent to other seats, all together; 0: as fast as the line is."""
+    """The total upload limit for volume replication, in bytes per second. 0 means no limit."""
 
     @property
     def share(self) -> Contribution | None:
-        """What of it one other member may take; None where that is all."""
+        """The part of this contribution that one other member may use, or None if there is no such limit."""
         percent = self.share_percent
         if percent == 100:
             return None
@@ -97,7 +110,10 @@ class Contribution(msgspec.Struct, frozen=True):
         )
 
     def calling(self, called: Mapping[str, str]) -> Contribution:
-        """The same with its members called otherwise: by ids to be kept, by names to be shown."""
+        """Return a copy whose allowed and denied members are translated, such as from names to ids or back.
+
+        Members that are not in `mapping` stay unchanged.
+        """
         return msgspec.structs.replace(
             self,
             members=tuple(called.get(one, one) for one in self.members),
@@ -106,25 +122,28 @@ class Contribution(msgspec.Struct, frozen=True):
 
     @property
     def mere_names(self) -> list[str]:
-        """Those of its members that are no ids: no name is as long as one."""
+        """The allowed and denied members that are given by name instead of by id.
+
+        No name is as long as an id.
+        """
         return [one for one in (*self.members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
 
     @property
     def lets_out(self) -> bool:
-        """Whether services may reach the Internet from here."""
+        """Whether services on this node may reach the Internet."""
         return self.outgoing is True
 
     @property
     def lets_exec(self) -> bool:
-        """Whether those who may change a service may run commands beside its replicas here."""
+        """Whether members who may change a service may run commands in its replicas on this node."""
         return self.exec is True
 
     def carries(self, agent: AgentKind) -> bool:
-        """Whether the node carries this agent."""
+        """Return whether the node runs this agent."""
         return agent in self.agents
 
     def label(self, name: str) -> str:
-        """The value of a label such as `site`, or an empty text."""
+        """Return the value of a label such as `site`, or "" if it is not set."""
         return dict(self.labels).get(name, "")
 
 
@@ -132,7 +151,7 @@ GIVES_NOTHING = Contribution()
 
 
 def gives_all(cpus: float, memory_bytes: int, disk_bytes: int, environments: tuple[str, ...]) -> Contribution:
-    """A contribution that carries all five agents with the given limits."""
+    """Return a contribution with all five agents and the given limits."""
     return Contribution(
         agents=ALL_AGENTS,
         cpus=cpus,
@@ -143,7 +162,12 @@ def gives_all(cpus: float, memory_bytes: int, disk_bytes: int, environments: tup
 
 
 def check_contribution(contribution: Contribution) -> Contribution:
-    """Return it when a node can give and announce that; raise `CollaError("bad_contribution")` saying what cannot be."""
+    """Return the contribution after validating it.
+
+    Raises:
+        CollaError: `bad_contribution` if a value is out of range or the contribution is too large to
+            announce.
+    """
     try:
         encoded = msgspec.msgpack.encode(contribution)
         msgspec.msgpack.decode(encoded, type=Contribution)
@@ -167,13 +191,16 @@ def refuses(
     owner_name: str,
     isolation: str | None,
 ) -> Refused | None:
-    """Whether the `owner` of a computer does not let this service run there, by what it `gives`.
+    """Return why a node's contribution policy forbids the service, or None if the service may run there.
 
-    The same for the executor that enforces it and for the dispatcher that wants to know beforehand. A stranger is any member
-    whom the owner did not name in `members`, except the owner.
+    The executor enforces this check, and dispatchers use it to predict the result. A member is untrusted
+    unless they own the node or are listed in `allowed_members`.
 
-    `owner_name` is how people call the service's owner; a name can change hands, so it may deny, but only an id allows.
-    `isolation` is that of the service's environment there, or None where it is not known.
+    Args:
+        owner: The member who owns the node.
+        owner_name: The name of the service's owner. Names can change hands, so a name can deny a service, but
+            only an id can allow it.
+        isolation: The isolation level of the service's environment on the node, or None if it is unknown.
     """
     own = specification.owner == owner
     names = (specification.owner.hex(), owner_name)
@@ -205,7 +232,11 @@ def refuses(
 
 
 def refuses_unbounded(gives: Contribution, owner: MemberId | None, whose: MemberId) -> Refused | None:
-    """As `refuses`, where a program could take all memory or processes: no stranger's may, unless it needs no sandbox at all."""
+    """Return a refusal if the service may not run in an environment without memory and process limits.
+
+    Only the services of the node's `owner` and of listed members may, unless the node allows unsandboxed
+    programs.
+    """
     if whose == owner or whose.hex() in gives.members or gives.unsandboxed:
         return None
     return Refused(
@@ -214,19 +245,22 @@ def refuses_unbounded(gives: Contribution, owner: MemberId | None, whose: Member
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """Why not: a stable code, and the end of a sentence for people."""
+    """Why a node's policy forbids a service: a stable code, and a clause to show to users."""
 
     code: str
     reason: str
 
 
 def weaker(isolation: str, wanted: str) -> bool:
-    """Whether an isolation is weaker than what is wanted (empty: nothing is). One that nobody knows is the weakest."""
+    """Return whether `isolation` is weaker than the level `wanted`.
+
+    An empty `wanted` accepts every level. An unknown `isolation` counts as the weakest.
+    """
     if wanted not in ISOLATIONS:
         return False
     return isolation not in ISOLATIONS or ISOLATIONS.index(isolation) < ISOLATIONS.index(wanted)
 
 
 def label_text(label: tuple[str, str]) -> str:
-    """A label as people write it."""
+    """Return a (key, value) label as `key=value`."""
     return f"{label[0]}={label[1]}"

@@ -1,7 +1,8 @@
-"""The errors that callers meet. Each says what to do next, in one sentence that a person can act on.
+"""The exception types shared by all of colla. Each user-facing error says what to do next.
 
-Four kinds exist (see CONTRIBUTING.md): misuse by the caller raises `CollaError`; a bad peer is dropped,
-counted and noticed; a failing world is an event; a broken invariant raises `InvariantViolation`.
+There are four kinds of failure (see CONTRIBUTING.md). Misuse by a caller raises `CollaError`. Input from a
+misbehaving peer is dropped, counted and reported. A failure of the environment is an event. A broken
+invariant raises `InvariantViolationError`.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ from __future__ import annotations
 import msgspec
 
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""All that msgspec raises for bytes that are not what they should be: wrong, not UTF-8, or nested too deeply."""
+"""All exceptions that msgspec raises for input that is malformed, not UTF-8, or nested too deeply."""
 
 
 class CollaError(Exception):
-    """Something that the caller asked for cannot be done.
+    """A request cannot be carried out.
 
-    `code` is stable and machine-readable (`name_taken`), `message` is for people, `hint` says what to do.
+    `code` is stable and machine-readable (such as `name_taken`), `message` explains the failure to users, and
+    `hint` says what to do.
     """
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
@@ -29,7 +31,7 @@ class CollaError(Exception):
 
 
 class InvariantViolation(AssertionError):
-    """A promise that the code makes to itself was broken: a bug. Carries the story of how it came about."""
+    """An internal invariant was broken, which is a bug. `trace` holds the steps that led to it."""
 
     def __init__(self, message: str, story: str = "") -> None:
         super().__init__(f"{message}\n{story}" if story else message)
@@ -37,11 +39,18 @@ class InvariantViolation(AssertionError):
 
 
 def install_hint(extra: str) -> str:
-    """How to get an optional part. Never by our name, which on the index of packages is not ours."""
+    """Return the instructions for installing an optional extra.
+
+    They install from the source checkout, because the name `colla` on the package index belongs to another
+    project.
+    """
     return f"In the checkout that colla was installed from: pip install '.[{extra}]'"
 
 
 def full_disk(where: object = "") -> CollaError:
-    """What everybody is told whose wish needs room; `where` is a path on that disk."""
+    """Return the `disk_full` error for a request that needs disk space.
+
+    `where` is a path on the full disk.
+    """
     place = f" (that of {where})" if where else ""
     return CollaError("disk_full", f"This computer's disk is full{place}.", "Free some space, then repeat.")

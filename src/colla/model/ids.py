@@ -1,8 +1,8 @@
-"""The identifiers and names that everybody shares, their text forms and where they come from.
+"""The identifier types and names used throughout colla, with their text forms and validation.
 
-Every identifier is raw bytes on the wire and lower-case hexadecimal where a person reads it. The type
-aliases keep mypy from letting a service's id stand where a node's is meant; at run time they are plain
-`bytes`, so that msgspec encodes them without help.
+Identifiers are raw bytes on the wire and lowercase hexadecimal in text. The distinct types let mypy reject,
+for example, a service id in place of a node id. At run time they are plain `bytes`, which msgspec encodes
+directly.
 """
 
 from __future__ import annotations
@@ -21,45 +21,46 @@ NodeId = NewType("NodeId", bytes)
 MemberId = NewType("MemberId", bytes)
 """A member's Ed25519 public key (32 bytes)."""
 GroupId = NewType("GroupId", bytes)
-"""BLAKE3 of the group's founding record body (32 bytes)."""
+"""The BLAKE3 hash of the body of the group's founding record (32 bytes)."""
 LogId = NewType("LogId", bytes)
 """A log's random id (16 bytes)."""
 ServiceId = NewType("ServiceId", bytes)
-"""A service's random id (16 bytes), never reused."""
+"""A service's random id (16 bytes), which is never reused."""
 ReplicaId = NewType("ReplicaId", bytes)
 """A replica's random id (16 bytes), chosen by the executor that runs it."""
 ObjectId = NewType("ObjectId", bytes)
-"""BLAKE3 of an object's manifest (32 bytes)."""
+"""The BLAKE3 hash of an object's manifest (32 bytes)."""
 
 KEY_BYTES = 32
 RANDOM_ID_BYTES = 16
 KEY = Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)
-"""Bounds a field to the length of keys and hashes, as in `Annotated[NodeId, KEY]`."""
+"""Constrains a field to the length of a key or hash, as in `Annotated[NodeId, KEY]`."""
 RANDOM_ID = Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)
-"""Bounds a field to the length of random ids."""
+"""Constrains a field to the length of a random id."""
 SHORT_HEX = 10
 NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def short(identifier: bytes) -> str:
-    """The first ten hexadecimal digits, for logs and tables."""
+    """Return the first ten hexadecimal digits of an id, for logs and tables."""
     return identifier.hex()[:SHORT_HEX]
 
 
 def digest(data: bytes) -> bytes:
-    """BLAKE3 of `data` (32 bytes): the one hash of the project."""
+    """Return the 32-byte BLAKE3 hash of `data`."""
     return blake3(data).digest()
 
 
 def random_id(rng: Random) -> bytes:
-    """A fresh random id (16 bytes) from the randomness passed in."""
+    """Return a new 16-byte id drawn from `rng`."""
     return rng.randbytes(RANDOM_ID_BYTES)
 
 
 def parse_hex(text: str, length: int, what: str) -> bytes:
-    """Read an identifier of `length` bytes as a person typed it.
+    """Parse a hexadecimal identifier of `length` bytes from user input.
 
-    Raises `ValueError` with a sentence that names `what` was expected.
+    Raises:
+        ValueError: The text is not valid. The message uses `what` to name the expected kind of identifier.
     """
     try:
         raw = bytes.fromhex(text.strip())
@@ -71,12 +72,16 @@ def parse_hex(text: str, length: int, what: str) -> bytes:
 
 
 def is_name(name: str) -> bool:
-    """Whether `name` may name a group, a member, a computer or a service: a DNS label without `--`."""
+    """Return whether `name` is a valid group, member, node or service name: a DNS label without `--`."""
     return NAME_PATTERN.fullmatch(name) is not None and "--" not in name
 
 
 def check_name(what: str, name: str) -> str:
-    """Return `name`, or raise `CollaError("bad_name")`; `what` says whose name it is ("group", "service"…)."""
+    """Return `name` after validating it. `what` is the kind of name for the message, such as "service".
+
+    Raises:
+        CollaError: `bad_name` if it is not a lowercase DNS label, or contains `--`.
+    """
     if not is_name(name):
         raise CollaError(
             "bad_name",

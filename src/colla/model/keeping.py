@@ -1,4 +1,7 @@
-"""What is said of the data that a service keeps: ballots of the pen, positions, branches. Never the data themselves."""
+"""The metadata of volumes: ballots, positions, branches, the output gate and status.
+
+It holds no volume data.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,9 @@ from colla.model.ids import NodeId, ServiceId
 COUNT_MAX = 2**62
 SENTENCE_CHARS_MAX = 600
 BRANCHES_TOLD_MAX = 32
-"""Branches of one seat that others are told of: the newest."""
+"""The most branches, newest first, that a volume replica reports to other nodes."""
 NEARLY_FULL = 0.8
-"""From this share of what a service may keep on, people are told."""
+"""The fraction of a volume's size limit at which users are warned."""
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 Sentence = Annotated[str, Meta(max_length=SENTENCE_CHARS_MAX)]
@@ -22,13 +25,15 @@ Writes = Literal["consistent", "available"]
 
 
 def nearly_full(share: float) -> str:
-    """What they are told."""
+    """Return the warning for a volume that uses the fraction `share` of its size limit."""
     return f"it keeps {share * 100:.0f} % of what it may: delete something, or raise `bytes_max` in [keeps] and deploy again"
 
 
 class PenBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The right of `node` to write: of two, the higher counts. `epoch` grows when a person takes over, `term` with every
-    attempt. `lot` is drawn, so that not even a computer with an old disk uses a ballot twice.
+    """A Paxos ballot that gives `node` the right to write a volume. The higher of two ballots wins.
+
+    `epoch` grows with each forced failover, and `term` with each election. `nonce` is random, so that even a
+    node restored from an old disk never reuses a ballot.
     """
 
     epoch: Count = 0
@@ -41,9 +46,11 @@ NO_PEN = PenBallot()
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Names one state of the data: equal positions, equal contents. The writer numbers its segments, each of which ends at a
-    cut, going on from the number that it took over. Number 0, under any ballot: nothing was ever written, the folders begin
-    as the service's files have them.
+    """Identifies one state of a volume. Equal positions imply equal contents.
+
+    A primary numbers its log segments, each of which ends at a consistency point, continuing from the number
+    that it took over. Number 0, under any ballot, means that nothing has been written, so the directories
+    start with the service's own files.
     """
 
     ballot: PenBallot = NO_PEN
@@ -54,8 +61,11 @@ NOWHERE = Position()
 
 
 class Branch(msgspec.Struct, frozen=True):
-    """A state that lost against another one, on one seat's disk. That seat chooses `name`. `answers` followed writes that
-    the truth lacks. Times are Unix time; `until_ms` 0: it stays until a person drops it.
+    """A diverged volume state that lost to another and was saved on one node's disk.
+
+    That node chooses `name`. `answers` counts the responses that acknowledged writes which the surviving
+    state lacks. Times are Unix time in milliseconds. If `until_ms` is 0, the branch is kept until a user
+    deletes it.
     """
 
     name: Annotated[str, Meta(max_length=64)]
@@ -68,8 +78,11 @@ class Branch(msgspec.Struct, frozen=True):
 
 
 class SeatContents(msgspec.Struct, frozen=True):
-    """What one computer's disk has of a service. `position`: logged and synced, confirmed or not; `written_ms`: when that came
-    (Unix time). `size_bytes` are those of that state, `disk_bytes` all that the seat takes, with log and branches.
+    """A summary of what one node stores of a volume.
+
+    `position` is the last segment that is logged and synced, whether or not it is confirmed, and `written_ms`
+    is when it arrived (Unix time). `size_bytes` is the size of that state. `disk_bytes` is the total disk
+    use, including the log and branches.
     """
 
     position: Position = NOWHERE
@@ -80,31 +93,36 @@ class SeatContents(msgspec.Struct, frozen=True):
 
 
 class Door(msgspec.Struct, frozen=True):
-    """Whether requests may reach the program on this computer, and what may leave it.
+    """The state of the output gate, which decides whether a program may receive requests and send responses.
 
-    Bytes that rest on segment `n` of `ballot` may leave when `why_closed` is empty and `n <= confirmed`. What waits while the
-    door is closed may go on waiting, also for a later ballot, unless `lost`: then it must never leave. `alone`: writes are
-    `available` and no other copy is here, so this computer's own log confirms.
+    Output that depends on segment n of `ballot` may be sent when `closed_reason` returns "" and n <=
+    `confirmed`. Output that waits at a closed gate may keep waiting, even for a later ballot, unless `lost`
+    is true; it must then be discarded. `alone` means that the volume is in `available` mode and no standby is
+    caught up, so the local log alone confirms writes.
     """
 
     ballot: PenBallot = NO_PEN
     confirmed: int = -1
     until_s: float = 0.0
-    """The end of the lease, by the boot clock."""
+    """When the primary lease expires, in seconds of the boot clock."""
     closed: str = "this computer does not hold the pen"
     lost: bool = False
     alone: bool = False
 
     def why_closed(self, boot_s: float) -> str:
-        """For people; empty while it is open."""
+        """Return why the gate is closed at the boot clock time `boot_s`, as text for users, or "" if it is
+        open.
+        """
         if not self.closed and boot_s >= self.until_s:
             return "the other computers that keep its data do not answer"
         return self.closed
 
 
 class SeatStatus(msgspec.Struct, frozen=True):
-    """One computer that has to do with the data. A `copy` has no vote, a `witness` no data; a `former` seat is fed no more.
-    `contents` is None if it did not answer. `behind_s`: for how long it has lacked something that the writer has.
+    """The status of one node that stores or votes on a volume.
+
+    The role `copy` is a non-voter, a `witness` stores no data, and a `former` volume replica is no longer
+    updated. `contents` is None if the node did not respond. `behind_s` is its replication lag in seconds.
     """
 
     node: NodeId
@@ -116,10 +134,11 @@ class SeatStatus(msgspec.Struct, frozen=True):
 
 
 class DataStatus(msgspec.Struct, frozen=True):
-    """How a service's data stand, as far as those tell who are here. The first of `seats` is the first seat.
+    """The status of a volume, as reported by the online nodes. The first of `replicas` is the tie-breaker.
 
-    `holder` is empty while nobody here holds the pen. `trouble` says why nobody can write now; `advice` what else a person
-    should know ("on one disk only", the other kind of `writes`). `deleted_ms`: when the data of an eliminated service go.
+    `primary` is empty if no online node is primary. `trouble` explains why the volume is not writable, and
+    `advice` holds other warnings for users, such as that the data are on only one disk. `deleted_ms` is when
+    the data of a removed service will be deleted (Unix time in milliseconds).
     """
 
     service: ServiceId

@@ -1,7 +1,7 @@
-"""Ed25519 keys: signing and verifying (RFC 8032), through `cryptography`.
+"""Ed25519 signing and verification (RFC 8032), using the `cryptography` package.
 
-Verification is a pure function of its arguments. A key is made from a 32-byte seed, so that the simulator
-derives the same keys from the same randomness.
+Verification is a pure function. Keys are derived from a 32-byte seed, so that the simulator gets the same
+keys from the same random seed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class SecretKey:
     __slots__ = ("_key", "public", "seed")
 
     def __init__(self, seed: bytes) -> None:
-        """Raises `ValueError` when the seed is not 32 bytes long."""
+        """Derive the key from `seed`. Raises `ValueError` if the seed is not 32 bytes long."""
         if len(seed) != KEY_BYTES:
             raise ValueError("an Ed25519 seed has 32 bytes")
         self.seed = seed
@@ -29,7 +29,7 @@ class SecretKey:
         self.public: bytes = self._key.public_key().public_bytes_raw()
 
     def sign(self, message: bytes) -> bytes:
-        """The 64-byte signature over `message`."""
+        """Return the 64-byte signature of `message`."""
         return self._key.sign(message)
 
     def __repr__(self) -> str:
@@ -38,7 +38,10 @@ class SecretKey:
 
 @shared
 def verify(public: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether `signature` over `message` was made by the holder of `public`. Never raises on bad input."""
+    """Return whether `signature` is valid for `message` and the key `public`.
+
+    Malformed input returns False.
+    """
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
     except (InvalidSignature, ValueError):

@@ -1,6 +1,6 @@
-"""What masters and executors tell of a service: who may master it, how its replicas fare, and where they are.
+"""The soft state of services: master ballots, replica states and replica locations.
 
-Soft knowledge: it is never a record, and expires.
+These values expire, and are never stored as records.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import EPOCH_MAX
 
 TERM_MAX = 2**53
-"""No group holds so many elections; whoever claims more terms is not believed."""
+"""The highest term that a message may carry. No group holds this many elections."""
 TERM_HONEST_MAX = 2**40
-"""An election every millisecond would take 34 years to get here: above it somebody has lied."""
+"""The highest plausible term.
+
+One election per millisecond would take 34 years to reach it, so a higher term is Byzantine.
+"""
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The totally ordered right to master one service: (epoch, term, proximity, node id), compared in that order.
+    """The right to master one service. Ballots are totally ordered by (epoch, term, proximity, node id).
 
-    `epoch` is that of the activation, which the service's owner signed: whatever terms were claimed before, a new activation
-    is above them all.
+    `epoch` is the activation epoch that the service's owner signed, so a new activation outranks all earlier
+    terms.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -34,16 +37,21 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def excessive(self) -> bool:
-        """Whether only a lie can have led to its term: nobody claims above it, a new activation outranks it."""
+        """Whether the term is so high that only a Byzantine node can have claimed it.
+
+        No node claims above such a ballot; only a new activation outranks it.
+        """
         return self.term > TERM_HONEST_MAX
 
     def next(self, proximity: int, node: NodeId) -> Ballot:
-        """The ballot of the next term for that node. Not higher than this one only where a liar used all terms up."""
+        """Return the ballot of the next term for `node`. The term stops growing at `TERM_MAX`."""
         return Ballot(self.epoch, min(self.term + 1, TERM_MAX), proximity, node)
 
 
 def first_ballot(epoch: int) -> Ballot:
-    """Nobody's: below all ballots of that activation, and above all of those before."""
+    """Return an ownerless ballot that is below all ballots of this epoch and above those of earlier
+    epochs.
+    """
     return Ballot(epoch, 0, 0, NodeId(b""))
 
 
@@ -51,7 +59,7 @@ NO_BALLOT = first_ballot(0)
 
 
 class ReplicaPhase(enum.StrEnum):
-    """Where a replica is in its life, as its executor knows it."""
+    """The life cycle phase of a replica, as its executor reports it."""
 
     PREPARING = "preparing"
     STARTING = "starting"
@@ -63,7 +71,7 @@ class ReplicaPhase(enum.StrEnum):
 
 
 class Replica(msgspec.Struct, frozen=True, array_like=True):
-    """One replica as its executor reports it. `version` is that of the specification it runs."""
+    """The state of one replica, as its executor reports it. `version` is the service version that it runs."""
 
     id: ReplicaId
     service: ServiceId
@@ -74,7 +82,7 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Location(msgspec.Struct, frozen=True, array_like=True):
-    """Where one live replica of a service can be reached now."""
+    """The node on which one live replica of a service can currently be reached."""
 
     service: ServiceId
     replica: ReplicaId

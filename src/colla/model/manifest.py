@@ -1,16 +1,17 @@
-"""Objects as values: manifests, how files become chunks, and what a name inside a folder may be.
+"""Content-addressed objects: manifests, the splitting of files into chunks, and the rules for file names.
 
-An object is a manifest; its id is the BLAKE3 of the manifest's bytes. The content of a manifest is one
-stream, the concatenation of its files in path order, cut into chunks of at most 1 MiB. Small files therefore
-share chunks: a site of several hundred files is a dozen chunks and one manifest, which is what makes putting,
-fetching and syncing it fast. A chunk also ends after some small files, chosen by the hash of their path, so
-that a changed file changes the chunks around it and no others. Large files have chunks of their own.
+An object is a manifest, and its id is the BLAKE3 hash of the manifest's bytes. Its content is one stream, the
+concatenation of its files in path order, split into chunks of at most 1 MiB. Small files therefore share
+chunks: a site with several hundred files is a dozen chunks and one manifest, which makes it fast to store,
+fetch and sync. A chunk also ends after certain small files, selected by the hash of their path, so that
+changing a file changes only the chunks around it. Large files have their own chunks.
 
-Invariants: equal files give equal ids (sorted paths, no times, no owners); a manifest is at most as long as a
-chunk and only its canonical encoding is accepted; every bound is checked before memory is taken; a folder that
-does not fit one manifest is a manifest of manifests, one level deep. Empty folders are not kept, as in Git.
+Invariants: equal files produce equal ids (paths are sorted, and there are no timestamps or owners). A
+manifest is no larger than a chunk, and only its canonical encoding is accepted. Every limit is checked before
+memory is allocated. A directory that does not fit in one manifest becomes a manifest of manifests, one level
+deep. As in Git, empty directories are not stored.
 
-Pure: no reading of disks here (see `colla.node.object_store`).
+This module does no I/O; see `colla.node.object_store`.
 """
 
 from __future__ import annotations
@@ -28,28 +29,38 @@ from colla.model.errors import UNDECODABLE, CollaError
 from colla.model.ids import KEY, ObjectId, digest
 
 ChunkId = NewType("ChunkId", bytes)
-"""BLAKE3 of a chunk's bytes (32 bytes). A manifest is stored and travels as a chunk whose id is its object's."""
+"""The BLAKE3 hash of a chunk (32 bytes).
+
+A manifest is stored and sent as a chunk whose id is the object id.
+"""
 
 MANIFEST_VERSION = 1
 CHUNK_BYTES_MAX = 1024 * 1024
-"""No chunk and no encoded manifest is longer, so that one piece of memory fits whatever arrives."""
+"""The largest chunk or encoded manifest, in bytes, so that one buffer fits anything that arrives."""
 SMALL_FILE_BYTES_MAX = 64 * 1024
-"""Files up to this long share chunks with their neighbours."""
+"""Files of up to this many bytes share chunks with adjacent files."""
 PACK_ENDS_ONE_IN = 16
-"""A shared chunk ends after one small file in this many: the price of a change against the number of chunks."""
+"""On average, a shared chunk ends after this many small files.
+
+This trades the cost of a change against the number of chunks.
+"""
 CHUNKS_PER_MANIFEST_MAX = 16_384
 FILE_BYTES_MAX = CHUNKS_PER_MANIFEST_MAX * CHUNK_BYTES_MAX
 ENTRIES_PER_MANIFEST_MAX = 16_384
 PARTS_MAX = 64
 FILES_MAX = 200_000
-"""Files in one folder, all parts together."""
+"""The most files in one directory object, across all its parts."""
 PATH_BYTES_MAX = 1024
 COMPONENT_BYTES_MAX = 255
 DEPTH_MAX = 32
 LINKS_NAME = ".colla-links"
-"""Objects have no links. A program's are written into this file at its top, as JSON: where each leads, both counted from the top."""
+"""Objects cannot contain symbolic links, so a program's links are listed in this top-level JSON file.
 
-# What one element adds to an encoded manifest at most; the builder closes a part before the sum gets too long.
+It maps each link to its target, both relative to the top.
+"""
+
+# The most bytes that one element adds to an encoded manifest. The builder closes a part before the sum
+# exceeds the limit.
 _ENTRY_BYTES = 16
 _CHUNK_BYTES = 42
 _PART_BYTES_MAX = CHUNK_BYTES_MAX - 1024
@@ -58,14 +69,14 @@ _FORBIDDEN = re.compile(r"[\\\x00-\x1f\x7f-\x9f]")
 
 
 class BadManifest(CollaError):
-    """A manifest that breaks a rule (`bad_manifest`), or that a newer colla wrote (`manifest_too_new`)."""
+    """A manifest is invalid (`bad_manifest`) or was written by a newer colla (`manifest_too_new`)."""
 
     def __init__(self, message: str, code: str = "bad_manifest", hint: str = "") -> None:
         super().__init__(code, message, hint)
 
 
 class BadPath(CollaError):
-    """A file name that cannot be part of an object (`bad_path`)."""
+    """A file name is not allowed in an object (`bad_path`)."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__("bad_path", f"The file name {path!r} {reason}.", "Rename or remove the file.")
@@ -74,14 +85,14 @@ class BadPath(CollaError):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A piece of a stream: its hash and its length in bytes, which is never 0."""
+    """A reference to a chunk of an object's content: its hash and its size in bytes, which is never 0."""
 
     id: Annotated[ChunkId, KEY]
     size: Annotated[int, Meta(ge=1, le=CHUNK_BYTES_MAX)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One file of a folder. `path` is relative, with `/` between its components."""
+    """One file in a directory manifest. `path` is relative and uses `/` as its separator."""
 
     path: Annotated[str, Meta(min_length=1, max_length=PATH_BYTES_MAX)]
     size: Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
@@ -89,7 +100,9 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One of the manifests that a large folder consists of; `manifest` names it as a chunk."""
+    """A reference to one of the manifests of a large directory, with its file count and content size in
+    bytes.
+    """
 
     manifest: Chunk
     files: Annotated[int, Meta(ge=1, le=ENTRIES_PER_MANIFEST_MAX)]
@@ -101,14 +114,14 @@ _Chunks = Annotated[tuple[Chunk, ...], Meta(max_length=CHUNKS_PER_MANIFEST_MAX)]
 
 
 class FileManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="file"):
-    """A single file without a name."""
+    """The manifest of an object that is a single unnamed file."""
 
     version: _Version
     chunks: _Chunks
 
 
 class FolderManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="folder"):
-    """Files with their names; the chunks are those of their concatenation."""
+    """The manifest of a directory: its files, and the chunks of their concatenated content."""
 
     version: _Version
     entries: Annotated[tuple[Entry, ...], Meta(min_length=1, max_length=ENTRIES_PER_MANIFEST_MAX)]
@@ -116,7 +129,7 @@ class FolderManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class PartsManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="parts"):
-    """A folder too large for one manifest: folder manifests whose paths follow each other in order."""
+    """The manifest of a directory that is too large for one manifest. Its parts are in path order."""
 
     version: _Version
     parts: Annotated[tuple[Part, ...], Meta(min_length=2, max_length=PARTS_MAX)]
@@ -126,14 +139,14 @@ Manifest: TypeAlias = FileManifest | FolderManifest | PartsManifest
 
 
 class _Head(msgspec.Struct, array_like=True):
-    """The beginning that manifests of all versions share."""
+    """The leading fields that manifests of all versions share."""
 
     kind: str
     version: int
 
 
 class Slice(msgspec.Struct, frozen=True):
-    """The bytes `[start, end)` of one chunk."""
+    """The byte range `[start, end)` of one chunk."""
 
     chunk: Chunk
     start: int
@@ -146,12 +159,15 @@ _head_decoder = msgspec.msgpack.Decoder(_Head)
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """The canonical bytes of `manifest`: what is hashed, stored and sent."""
+    """Return the canonical encoding of the manifest, which is what is hashed, stored and sent."""
     return _encoder.encode(manifest)
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Read and validate a manifest from another node or the disk. Raises `BadManifest`."""
+    """Decode and validate a manifest from disk or another node.
+
+    Raises `BadManifestError` if it is invalid.
+    """
     if len(data) > CHUNK_BYTES_MAX:
         raise BadManifest(f"A manifest has at most {CHUNK_BYTES_MAX} bytes, not {len(data)}.")
     try:
@@ -172,7 +188,10 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def decode_part(data: bytes, part: Part) -> FolderManifest:
-    """Read one part of a large folder and check that it is what the whole says. Raises `BadManifest`."""
+    """Decode one part of a large directory.
+
+    Raises `BadManifestError` if it is invalid or does not match `part`.
+    """
     manifest = decode_manifest(data)
     if not isinstance(manifest, FolderManifest):
         raise BadManifest("A part of a folder is not a folder.")
@@ -182,14 +201,14 @@ def decode_part(data: bytes, part: Part) -> FolderManifest:
 
 
 def join_parts(parts: Sequence[FolderManifest]) -> None:
-    """Check the rules that hold across the parts of one folder. Raises `BadManifest`."""
+    """Validate the file count and the paths across all parts of one directory. Raises `BadManifestError`."""
     if sum(len(part.entries) for part in parts) > FILES_MAX:
         raise BadManifest(f"A folder has at most {FILES_MAX} files.")
     _check_foreign([entry for part in parts for entry in part.entries])
 
 
 def content_size(manifest: Manifest) -> int:
-    """The length of the object's content in bytes, every file counted."""
+    """Return the total size of the object's files, in bytes."""
     match manifest:
         case FileManifest() | FolderManifest():
             return sum(chunk.size for chunk in manifest.chunks)
@@ -200,7 +219,7 @@ def content_size(manifest: Manifest) -> int:
 
 
 def file_count(manifest: Manifest) -> int:
-    """How many files the object has."""
+    """Return the number of files in the object."""
     match manifest:
         case FileManifest():
             return 1
@@ -213,7 +232,7 @@ def file_count(manifest: Manifest) -> int:
 
 
 def direct_chunks(manifest: Manifest) -> tuple[Chunk, ...]:
-    """The chunks that the manifest itself names: content, or the manifests of the parts."""
+    """Return the chunks that the manifest references directly: its content, or the manifests of its parts."""
     match manifest:
         case FileManifest() | FolderManifest():
             return manifest.chunks
@@ -224,7 +243,7 @@ def direct_chunks(manifest: Manifest) -> tuple[Chunk, ...]:
 
 
 def file_slices(manifest: FolderManifest) -> Iterator[tuple[Entry, list[Slice]]]:
-    """Where in the chunks each file of `manifest` lies, in path order."""
+    """Yield each file of the manifest, in path order, with the chunk slices that hold its content."""
     chunks = iter(manifest.chunks)
     chunk: Chunk | None = None
     used = 0
@@ -242,7 +261,7 @@ def file_slices(manifest: FolderManifest) -> Iterator[tuple[Entry, list[Slice]]]
 
 
 def check_path(path: str) -> None:
-    """Raise `BadPath` unless `path` is relative, stays inside its folder and means the same everywhere."""
+    """Raise `BadPathError` unless `path` is a portable relative path that stays inside its directory."""
     try:
         encoded = path.encode()
     except UnicodeEncodeError:
@@ -264,10 +283,14 @@ def check_path(path: str) -> None:
 
 
 def check_entries(entries: Sequence[Entry]) -> None:
-    """Check the names of a folder: each valid, in strict order, none in the way of another.
+    """Check that a directory's paths are valid, strictly sorted, and free of collisions.
 
-    Names that differ only in case or in Unicode normalisation are refused, since they are one file on macOS
-    and Windows. Raises `BadPath` or `BadManifest`.
+    Paths that differ only in case or Unicode normalization collide, because they are the same file on macOS
+    and Windows.
+
+    Raises:
+        BadPathError: A path is invalid or collides with another.
+        BadManifestError: The paths are not sorted.
     """
     files: dict[str, str] = {}
     folders: dict[str, str] = {}
@@ -300,14 +323,16 @@ def _folded(path: str) -> str:
 
 
 class Piece(NamedTuple):
-    """A chunk with its bytes, on its way to a store."""
+    """A chunk's id and bytes, ready to be stored."""
 
     id: ChunkId
     data: bytes
 
 
 class Built(msgspec.Struct, frozen=True):
-    """A finished object: its id, its manifests (the object's own last), content bytes and number of files."""
+    """A finished object: its id, its manifests (the top-level one last), its size in bytes and its file
+    count.
+    """
 
     object: ObjectId
     manifests: tuple[Piece, ...]
@@ -316,7 +341,10 @@ class Built(msgspec.Struct, frozen=True):
 
 
 class FileBuilder:
-    """Cuts one file into chunks: `feed` its bytes, store the chunks that come back, then `finish`."""
+    """Splits one file into chunks.
+
+    Call `feed` with its bytes, store the returned chunks, and call `finish`.
+    """
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -324,13 +352,17 @@ class FileBuilder:
         self._size = 0
 
     def feed(self, data: bytes) -> list[Piece]:
-        """Take the next bytes; returns the chunks that became full. Raises `CollaError` (`file_too_large`)."""
+        """Append bytes to the file, and return the chunks that they completed.
+
+        Raises:
+            CollaError: `file_too_large`.
+        """
         self._size += len(data)
         check_size("", self._size)
         return _take(data, self._buffer, self._chunks)
 
     def finish(self) -> tuple[list[Piece], Built]:
-        """The last chunk, if there is one, and the object."""
+        """Return the final partial chunk, if there is one, and the finished object."""
         last = [_cut(self._buffer, self._chunks)] if self._buffer else []
         manifest = FileManifest(MANIFEST_VERSION, tuple(self._chunks))
         piece = _piece(encode_manifest(manifest))
@@ -338,10 +370,10 @@ class FileBuilder:
 
 
 class FolderBuilder:
-    """Cuts the files of a folder into chunks and manifests.
+    """Splits the files of a directory into chunks and manifests.
 
-    For each file in path order: `begin`, `feed` until its `size` bytes were given, `end`; at last `finish`.
-    Every method returns the chunks that are complete and have to be stored.
+    For each file in path order, call `begin`, then `feed` until all its bytes are passed, then `end`. Finally
+    call `finish`. Each method returns the completed chunks, which the caller must store.
     """
 
     def __init__(self) -> None:
@@ -355,7 +387,12 @@ class FolderBuilder:
         self._fed = 0
 
     def begin(self, path: str, size: int, executable: bool) -> list[Piece]:
-        """Start the next file. Raises `BadPath`, or `CollaError` (`file_too_large`, `too_many_files`)."""
+        """Start the next file, which has `size` bytes, and return the chunks that were completed.
+
+        Raises:
+            BadPathError: The path is invalid.
+            CollaError: `file_too_large` or `too_many_files`.
+        """
         check_path(path)
         check_size(path, size)
         if len(self._all_entries) >= FILES_MAX:
@@ -374,12 +411,16 @@ class FolderBuilder:
         return done
 
     def feed(self, data: bytes) -> list[Piece]:
-        """Take the next bytes of the file that was begun last."""
+        """Append bytes to the current file, and return the chunks that they completed."""
         self._fed += len(data)
         return _take(data, self._buffer, self._chunks)
 
     def end(self) -> list[Piece]:
-        """Finish the file. Raises `CollaError` (`changed_meanwhile`) if it is not as long as was said."""
+        """Finish the current file, and return the chunks that were completed.
+
+        Raises:
+            CollaError: `changed_meanwhile` if the file's size differs from the size passed to `begin`.
+        """
         entry = self._entries[-1]
         if self._fed != entry.size:
             raise changed_meanwhile(entry.path)
@@ -388,7 +429,12 @@ class FolderBuilder:
         return []
 
     def finish(self) -> tuple[list[Piece], Built]:
-        """The last chunk, if there is one, and the object. Raises `BadPath`, `CollaError` (`directory_empty`)."""
+        """Return the final partial chunk, if there is one, and the finished object.
+
+        Raises:
+            BadPathError: Two paths collide.
+            CollaError: The directory has no files, or too many.
+        """
         if not self._all_entries:
             raise CollaError("directory_empty", "The folder has no files.", "Put at least one file into it.")
         check_entries(self._all_entries)
@@ -404,7 +450,7 @@ class FolderBuilder:
         return last, Built(ObjectId(manifests[-1].id), manifests, size, len(self._all_entries))
 
     def _overflows(self, size: int) -> bool:
-        # A small file lies in one chunk whole, so that reading it takes one read.
+        # A small file never spans two chunks, so that it takes only one read.
         return len(self._buffer) + size > CHUNK_BYTES_MAX
 
     def _part_is_full(self, size: int) -> bool:
@@ -427,7 +473,7 @@ class FolderBuilder:
 
 
 def build_file(data: bytes) -> tuple[Built, dict[ChunkId, bytes]]:
-    """A file object made in memory: the object and all its chunks, its manifest among them."""
+    """Build a file object in memory, and return it with all its chunks by id, including its manifest."""
     builder = FileBuilder()
     chunks = builder.feed(data)
     last, built = builder.finish()
@@ -435,7 +481,11 @@ def build_file(data: bytes) -> tuple[Built, dict[ChunkId, bytes]]:
 
 
 def build_folder(files: Mapping[str, tuple[bytes, bool]]) -> tuple[Built, dict[ChunkId, bytes]]:
-    """A folder object made in memory from path → (content, executable); as `FolderBuilder`."""
+    """Build a directory object in memory, and return it with all its chunks by id, including its manifests.
+
+    Args:
+        files: A map from each relative path to (content, whether the file is executable).
+    """
     builder = FolderBuilder()
     chunks: list[Piece] = []
     for path in sorted(files):
@@ -448,7 +498,7 @@ def build_folder(files: Mapping[str, tuple[bytes, bool]]) -> tuple[Built, dict[C
 
 
 def check_size(path: str, size: int) -> None:
-    """Raise `CollaError` (`file_too_large`) if a file of `size` bytes cannot be part of an object."""
+    """Raise `CollaError` (`file_too_large`) if a file of `size` bytes is too large for an object."""
     if size > FILE_BYTES_MAX:
         limit = f"A file may have {FILE_BYTES_MAX >> 30} GiB at most."
         named = f"The file {path!r}" if path else "The file"
@@ -456,12 +506,12 @@ def check_size(path: str, size: int) -> None:
 
 
 def too_many_files() -> CollaError:
-    """The folder has more files than an object can (`too_many_files`)."""
+    """Return the `too_many_files` error for a directory with more files than an object can hold."""
     return CollaError("too_many_files", f"The folder has more than {FILES_MAX} files.", "Divide it.")
 
 
 def changed_meanwhile(path: str) -> CollaError:
-    """A file changed while it was read (`changed_meanwhile`)."""
+    """Return the `changed_meanwhile` error for a file that changed while it was being read."""
     return CollaError("changed_meanwhile", f"The file {path!r} changed while it was read.", "Try again.")
 
 
@@ -477,9 +527,9 @@ def _cut(buffer: bytearray, chunks: list[Chunk]) -> Piece:
 
 
 def _take(data: bytes, buffer: bytearray, chunks: list[Chunk]) -> list[Piece]:
-    """Add `data` to what is gathered in `buffer`; the chunks that became full."""
+    """Append `data` to `buffer`, and return the chunks that it completed."""
     if not buffer and len(data) == CHUNK_BYTES_MAX:
-        # The rule with large files: the bytes that were read are the chunk, and nothing is copied.
+        # This is the common case for large files: the data are exactly one chunk, so nothing is copied.
         piece = _piece(data)
         chunks.append(Chunk(piece.id, len(data)))
         return [piece]

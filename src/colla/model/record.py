@@ -1,8 +1,8 @@
-"""The signed record: the unit of the group's persistent, replicated knowledge.
+"""The signed record, which is the unit of the group's persistent, replicated state.
 
-A record is encoded once, by its author; everybody else carries those bytes verbatim, so the signature holds
-for ever and a body of a kind that this version does not know travels unharmed. The group's id is not carried:
-the signature is made over `group id + payload`, which binds the record to its group at no cost.
+Only its author encodes a record. All other nodes store and forward those exact bytes, so the signature always
+stays valid and a body of an unknown kind passes through unchanged. The signature covers the group id followed
+by the payload, which binds the record to its group without carrying the id.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ TOPIC_PASSES = "passes"
 
 @total_ordering
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """A hybrid logical clock reading (Kulkarni et al., 2014): wall clock in milliseconds, then a counter.
+    """A hybrid logical clock timestamp: Unix time in milliseconds, then a counter.
 
-    It orders concurrent records for display and choice; it never decides whether a record is accepted.
+    It orders concurrent records for display and for choosing a winner. It never decides whether a record is
+    accepted.
+
+    Source: Kulkarni et al., 2014.
     """
 
     wall_ms: int
@@ -41,21 +44,21 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
         return (self.wall_ms, self.counter) < (other.wall_ms, other.counter)
 
     def next(self, wall_ms: int) -> Stamp:
-        """The smallest stamp above this one that is not behind the wall clock."""
+        """Return the smallest stamp that is greater than this one and not earlier than `wall_ms`."""
         if wall_ms > self.wall_ms:
             return Stamp(wall_ms, 0)
         return Stamp(self.wall_ms, self.counter + 1)
 
 
 class Key(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """What a record is about: a short kind (`spec`, `wanted`, `node`, …) and the raw id of its subject."""
+    """The key of a record: a short kind, such as `spec` or `node`, and the raw id of its subject."""
 
     kind: str
     subject: bytes = b""
 
 
 class Log(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The name of a log: its author, its random id and its topic."""
+    """Identifies a log of records by its authoring node, its random id and its topic."""
 
     node: NodeId
     id: LogId
@@ -63,14 +66,14 @@ class Log(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The author knew this key's records of log `log` up to `number`."""
+    """A version vector entry: the author had seen this key's records in the log `log` up to `number`."""
 
     log: LogId
     number: int
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True):
-    """What the author signs. `number` counts 1, 2, 3… within the log; `body` is encoded by its topic."""
+    """The signed content of a record. `number` counts from 1 within the log, and the topic defines `body`."""
 
     log: Log
     number: int
@@ -81,14 +84,14 @@ class Payload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record as it travels and as it is stored: the author's exact bytes and the signature over them."""
+    """A record as it is sent and stored: the author's exact payload bytes, and their signature."""
 
     payload: bytes
     signature: bytes
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A decoded record beside its verbatim bytes. Made by `sign_record` or `open_record` only."""
+    """A decoded record together with its original bytes. Only the functions of this module create it."""
 
     signed: SignedRecord
     content: Payload
@@ -120,7 +123,7 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """Bytes of payload and signature."""
+        """The size of the payload and the signature, in bytes."""
         return len(self.signed.payload) + len(self.signed.signature)
 
 
@@ -129,21 +132,23 @@ _decoder = msgspec.msgpack.Decoder(Payload)
 
 
 def encode_body(body: msgspec.Struct) -> bytes:
-    """The bytes of a body, as they go into a record."""
+    """Return the MessagePack encoding of a record body."""
     return _encoder.encode(body)
 
 
 def sign_record(group: GroupId, secret: SecretKey, content: Payload) -> Record:
-    """Encode and sign a record; `secret` is the key of the node that `content.log` names."""
+    """Encode and sign a record. `secret` must be the key of the node that `content.log` names."""
     payload = _encoder.encode(content)
     signed = SignedRecord(payload, secret.sign(group + payload))
     return Record(signed, content, digest(payload)[:16])
 
 
 def parse_record(signed: SignedRecord) -> Record:
-    """Decode a record without judging its signature (for bytes that were verified before, as on our own disk).
+    """Decode a record without verifying its signature, for bytes that were verified before, as on the local
+    disk.
 
-    Raises `ValueError` when the payload is malformed.
+    Raises:
+        ValueError: The payload is malformed.
     """
     return _parse(signed.payload, signed.signature)
 
@@ -160,7 +165,11 @@ def _parse(payload: bytes, signature: bytes) -> Record:
 
 
 def open_record(group: GroupId, signed: SignedRecord) -> Record:
-    """Decode and verify a record from elsewhere. Raises `ValueError` when it is malformed or not its author's."""
+    """Decode a record from an untrusted source and verify its signature.
+
+    Raises:
+        ValueError: The record is malformed, or its author did not sign it for this group.
+    """
     record = parse_record(signed)
     if not verify(record.log.node, group + signed.payload, signed.signature):
         raise ValueError("the signature of the record is not its author's")

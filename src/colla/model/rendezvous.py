@@ -1,6 +1,7 @@
-"""Rendezvous hashing (Thaler and Ravishankar, 1998): everybody ranks the same nodes alike, with no table.
+"""Rendezvous hashing (Thaler and Ravishankar, 1998), by which all nodes compute the same ranking of nodes.
 
-It chooses who keeps copies of an object, who answers first, and, in the hashing election, who masters a service.
+It selects the nodes that store copies of an object, the nodes that respond first, and, in the hashing
+election, the master of a service.
 """
 
 from __future__ import annotations
@@ -11,25 +12,28 @@ from colla.model.ids import NodeId, digest
 from colla.model.sharing import sharing
 
 RANKINGS_MAX = 1024
-"""Of large groups, one takes 16 KB."""
+"""The most rankings that are memoized. One ranking of a large group takes 16 KB."""
 PROXIMITY_BYTES = 7
-"""56 bits: a proximity fits a signed 64-bit integer everywhere."""
+"""The size of a proximity. With 56 bits, it always fits in a signed 64-bit integer."""
 
 
 def proximity(subject: bytes, node: NodeId) -> int:
-    """How near `node` is to `subject`; the greatest is the nearest. 0 to 2**56 - 1."""
+    """Return the rendezvous hash of `node` for `subject`, from 0 to 2**56 - 1. Higher means nearer."""
     return int.from_bytes(digest(subject + node)[:PROXIMITY_BYTES])
 
 
 def nearest(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """The nodes, nearest to `subject` first; ties are broken by id."""
+    """Return the nodes in rendezvous order for `subject`, nearest first. Ties are broken by node id."""
     return list(_ranked(subject, tuple(nodes)))
 
 
 def nearest_spread(
     subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
 ) -> list[NodeId]:
-    """As `nearest`, but nodes of distinct members come first: one of each, then the second of each, and so on."""
+    """Return the nodes in rendezvous order, interleaved by owner.
+
+    Each member's nearest node comes first, then each member's second nearest node, and so on.
+    """
     rounds: dict[bytes | None, int] = {}
     ranked: list[tuple[int, int, NodeId]] = []
     for place, node in enumerate(nearest(subject, nodes)):

@@ -1,12 +1,12 @@
-"""Sealing: content that only the holders of its key can read, and keys that only one node can.
+"""Envelope encryption: content is encrypted with a content key, which is wrapped for each recipient.
 
-Two layers. Content is cut into segments, each sealed with AES-GCM-SIV (RFC 8452) under a content key of its own
-(`ContentCipher`). That key, or whatever else is small, is *wrapped* for each recipient with HPKE in base mode (RFC 9180);
-`info` binds a wrap to its purpose, so that none can be moved elsewhere.
+Content is split into segments, which are encrypted with AES-GCM-SIV (RFC 8452) under a key unique to that
+content (`ContentCipher`). That key, or any other small secret, is wrapped for each recipient with HPKE in
+base mode (RFC 9180). `info` binds a wrapped key to its purpose, so that it cannot be reused elsewhere.
 
-Recipients need publish no key for that: the X25519 key of who signs with an Ed25519 key is the same point on the other form of
-the curve (RFC 7748, section 4.1). That one key pair may serve both, for this very construction, is proven in Thormarker, "On
-using the same key pair for Ed25519 and an X25519 based KEM" (2021).
+Recipients need no separate encryption key, because an Ed25519 public key converts to an X25519 key, the same
+point on the other form of the curve (RFC 7748, section 4.1). Using one key pair for both in this construction
+is proven secure in Thormarker, "On using the same key pair for Ed25519 and an X25519 based KEM" (2021).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from colla.model.ids import KEY_BYTES, short
 
 CONTENT_KEY_BYTES = 32
 EPHEMERAL_BYTES = 32
-"""The randomness that wrapping takes."""
+"""The number of random bytes needed to wrap a key."""
 TAG_BYTES = 16
-"""What a sealed segment is longer than its content."""
+"""The number of bytes that encryption adds to each segment."""
 SEGMENTS_MAX = 2**32
 
 _SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.CHACHA20_POLY1305)
@@ -38,29 +38,40 @@ _PRIME = 2**255 - 19
 
 
 class UnsealError(ValueError):
-    """The bytes are not for this key, or not for this purpose, or damaged: nobody can tell which."""
+    """Decryption failed because the key or the context is wrong or the data are corrupt; these look
+    the same.
+    """
 
 
 class ContentCipher:
-    """Seals and opens the segments of one content. Safe to use from several threads.
+    """Encrypts and decrypts the segments of one piece of content. It is thread-safe.
 
-    A segment's nonce is its place and whether it is the last one (the STREAM construction of Hoang et al., 2015): segments
-    can be neither reordered nor left out, nor the end cut off. AES-GCM-SIV since a put that was interrupted goes on under the
-    same key: the same bytes give the same segments, and a file that changed in between betrays no more than that.
+    A segment's nonce is its index and a flag for the last segment, so segments cannot be reordered, omitted
+    or truncated. AES-GCM-SIV is used because an interrupted upload resumes with the same key: equal plaintext
+    gives equal segments, and a file that changed in between reveals no more than that.
+
+    Source: the STREAM construction (Hoang et al., 2015).
     """
 
     def __init__(self, key: bytes) -> None:
-        """`key` has `CONTENT_KEY_BYTES`. Raises `ValueError` otherwise."""
+        """Create a cipher. Raises `ValueError` unless `key` is `CONTENT_KEY_BYTES` long."""
         if len(key) != CONTENT_KEY_BYTES:
             raise ValueError(f"a content key has {CONTENT_KEY_BYTES} bytes")
         self._cipher = AESGCMSIV(key)
 
     def seal(self, place: int, last: bool, data: bytes) -> bytes:
-        """The segment at `place` (0, 1, …), `TAG_BYTES` longer than `data`."""
+        """Encrypt segment number `index` (from 0). The result is `TAG_BYTES` longer than `data`.
+
+        `last` must be true for the final segment only.
+        """
         return self._cipher.encrypt(_nonce(place, last), data, None)
 
     def open(self, place: int, last: bool, sealed: bytes) -> bytes:
-        """The content of a segment. Raises `UnsealError` when it is another's, at another place, or damaged."""
+        """Decrypt segment number `index`.
+
+        Raises:
+            DecryptionError: The key, `index` or `last` is wrong, or the segment is corrupt.
+        """
         try:
             return self._cipher.decrypt(_nonce(place, last), sealed, None)
         except InvalidTag:
@@ -74,27 +85,33 @@ def _nonce(place: int, last: bool) -> bytes:
 
 
 def wrap(signer: bytes, secret: bytes, info: bytes, ephemeral: bytes) -> bytes:
-    """`secret`, readable only by who signs with the Ed25519 public key `signer`: a node, or a member.
+    """Encrypt `secret` with HPKE so that only the owner of the Ed25519 public key `signer` can read it.
 
-    `ephemeral`: `EPHEMERAL_BYTES` random ones that nobody else learns and that are used once. Raises `ValueError` when `signer`
-    is no key.
+    Args:
+        info: The purpose, which the recipient must pass to `DecryptionKey.unwrap`.
+        ephemeral: `EPHEMERAL_BYTES` secret random bytes that are used only once.
+    Raises:
+        ValueError: `signer` is not a valid key.
     """
     return seal(encryption_key_of(signer), secret, info, ephemeral)
 
 
 class DecryptionKey:
-    """What opens wraps: an X25519 private key. Its `repr` never shows it."""
+    """An X25519 private key that decrypts wrapped keys. Its `repr` never shows the private key."""
 
     __slots__ = ("_key", "public")
 
     def __init__(self, seed: bytes) -> None:
-        """The key of who signs with the Ed25519 key of this 32-byte seed: nothing more has to be kept."""
+        """Derive the key from the 32-byte seed of an Ed25519 key, so that no second key has to be stored."""
         # The secret scalar of RFC 8032, section 5.1.5; X25519 clears and sets the same bits.
         self._key = X25519PrivateKey.from_private_bytes(hashlib.sha512(seed).digest()[:KEY_BYTES])
         self.public: bytes = self._key.public_key().public_bytes_raw()
 
     def unwrap(self, wrapped: bytes, info: bytes) -> bytes:
-        """What `wrap` was given. Raises `UnsealError`."""
+        """Decrypt the result of `wrap_key`.
+
+        Raises `DecryptionError` if the key or `info` is wrong, or it is corrupt.
+        """
         try:
             return _SUITE.decrypt(wrapped, self._key, info=info)
         except (InvalidTag, ValueError):
@@ -105,7 +122,10 @@ class DecryptionKey:
 
 
 def encryption_key_of(signer: bytes) -> bytes:
-    """The X25519 public key of who signs with the Ed25519 public key `signer`. Raises `ValueError` for what is no key."""
+    """Convert an Ed25519 public key to its X25519 public key.
+
+    Raises `ValueError` if it is not a valid key.
+    """
     y = int.from_bytes(signer, "little") & (2**255 - 1)
     if len(signer) != KEY_BYTES or y >= _PRIME:
         raise ValueError("it is no Ed25519 public key")
@@ -114,10 +134,13 @@ def encryption_key_of(signer: bytes) -> bytes:
 
 
 def seal(public: bytes, plaintext: bytes, info: bytes, ephemeral: bytes) -> bytes:
-    """HPKE's encapsulated key and ciphertext for the X25519 key `public`; 48 bytes longer than `plaintext`.
+    """Encrypt `plaintext` for the X25519 key `public` with single-shot HPKE.
 
-    What the library's own `Suite.encrypt` does, the first message of a context without additional data, but for the randomness,
-    which that draws from the system: what the simulator runs must give the same bytes for the same seed.
+    This matches the library's `Suite.encrypt`, except that the caller supplies the randomness in `ephemeral`,
+    because the simulator must produce the same bytes from the same seed.
+
+    Returns:
+        The encapsulated key followed by the ciphertext, which together are 48 bytes longer than `plaintext`.
     """
     private = X25519PrivateKey.from_private_bytes(ephemeral)
     encapsulated = private.public_key().public_bytes_raw()
@@ -140,6 +163,6 @@ def _extract(suite: bytes, salt: bytes, label: bytes, material: bytes) -> bytes:
 
 
 def _expand(suite: bytes, secret: bytes, label: bytes, info: bytes, length: int) -> bytes:
-    """One block is enough: no more than 32 bytes are ever asked for."""
+    """Compute HPKE's LabeledExpand. One block is enough, because no caller needs more than 32 bytes."""
     labelled = length.to_bytes(2) + _VERSION + suite + label + info
     return hmac.digest(secret, labelled + b"\x01", "sha256")[:length]

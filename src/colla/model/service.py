@@ -1,7 +1,7 @@
-"""Services: what a member offers to the group, what is wanted of it, and the secrets that its program needs.
+"""The model of a service: its specification, its desired state, and its secrets.
 
-What everybody holds of a secret is its name and a sealed value (`SealedSecret`); the value in clear is `Hidden`, which no
-`repr`, story or log shows.
+Every node stores only a secret's name and encrypted value (`EncryptedSecret`). A plaintext value is a
+`SecretText`, which never appears in a `repr`, trace or log.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.public_json import public_names
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
-"""The name of a kind of execution environments."""
+"""The valid names for a kind of execution environment."""
 REPLICAS_MAX = 64
 SEATS_MAX = 7
 EPOCH_MAX = 2**53
@@ -27,23 +27,23 @@ SECONDS_MAX = 24 * 3600.0
 CPUS_MAX = 65_536.0
 BYTES_MAX = 2**60
 PROCESSES_MAX = 2**22
-"""Beyond these no computer can run it; small enough that a group's sums fit where they must."""
+"""Upper limits for resource values. No node can provide more, and sums over a whole group cannot overflow."""
 UNPACKED_BYTES_PER_S = 200_000
-"""Wheels are installed and compiled, images loaded, at least so fast."""
+"""The slowest expected rate, in bytes per second, of installing and compiling wheels or loading images."""
 OUTGOING_USE = "network:internet"
-"""What a service names in `uses` to reach the Internet."""
+"""The entry in `uses` by which a service requests Internet access."""
 SERVICES_USED_MAX = 16
 USED_PATTERN = re.compile(r"[a-z0-9-]{1,200}")
-"""A service's name, alone or as `name--member`."""
+"""A reference to a service in `uses`: its name, or `name--member`."""
 ORIGIN_PATTERN = re.compile(r"https?://[a-z0-9.-]{1,253}(:[0-9]{1,5})?")
 SECRETS_MAX = 64
-"""Secrets that one service may have, or need."""
+"""The most secrets that one service may have or require."""
 SECRET_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 RESERVED_PREFIXES = ("COLLA_", "LISTEN_")
 RESERVED_NAMES = ("PORT", "HOST", "PATH", "HOME", "TMPDIR", "USER")
-"""What a program is told by the environment that runs it."""
+"""Variables that the execution environment sets for a program, so they cannot be the names of secrets."""
 WRAPPED_KEY_BYTES = 80
-"""The 32 bytes of a content key, and what wrapping adds."""
+"""The size of a wrapped content key: 32 bytes plus the overhead of HPKE."""
 
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
@@ -54,30 +54,31 @@ _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 @public_names(legacy_names.HEALTHCHECK_FIELDS)
 class HealthCheck(msgspec.Struct, frozen=True):
-    """How it is seen that a replica serves, at first within its start period and then at intervals, by one of three ways.
+    """How to check that a replica is serving: by HTTP, by TCP, or with a command.
 
-    Without any: once its endpoint accepts connections it is ready, and it is not looked at again until it ends.
+    The check runs during the start period and then at intervals. Without any check, a replica is ready once
+    its endpoint accepts connections, and it is not checked again.
     """
 
     path: str = ""
-    """Asked for by HTTP GET; an answer below 400 is healthy."""
+    """The path to request with HTTP GET. A status below 400 is healthy."""
     interval_s: _Seconds = 2.0
     timeout_s: _Seconds = 2.0
     start_period_s: _Seconds = 10.0
-    """How long the program may take until it answers."""
+    """How long the program may take to become healthy after it starts, in seconds."""
     tcp: bool = False
-    """Its endpoint takes a connection and keeps it."""
+    """Whether to check that the endpoint accepts a TCP connection and keeps it open."""
     command: tuple[str, ...] = ()
-    """Run beside the program, as isolated as that; healthy when it ends with 0."""
+    """A command that runs in the same isolation as the program. Exit status 0 is healthy."""
     failures_max: Annotated[int, Meta(ge=1, le=1000)] = 3
-    """Failed checks in a row that make a replica unhealthy."""
+    """How many consecutive failed checks make a replica unhealthy."""
 
 
 LimitName = Literal["cpus", "memory_bytes", "processes"]
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What one replica may use. Its memory is reserved for it; processors never are, they are shared by those who have work."""
+    """The resources that one replica may use. Memory is reserved for it, while CPUs are always shared."""
 
     cpus: Annotated[float, Meta(ge=0.0, le=CPUS_MAX)] = 0.1
     memory_bytes: _Bytes = 128 * 1024 * 1024
@@ -85,7 +86,7 @@ class Limits(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> dict[LimitName, float]:
-        """What it may use at most. Less than a processor is no bound: who is alone may use all of it."""
+        """The limits to enforce, by name. Zero values are omitted, and so is a CPU value below one core."""
         found: dict[LimitName, float] = {"memory_bytes": self.memory_bytes, "processes": self.processes}
         return {name: value for name, value in found.items() if value} | (
             {"cpus": self.cpus} if self.cpus >= 1.0 else {}
@@ -94,27 +95,31 @@ class Limits(msgspec.Struct, frozen=True):
 
 @public_names(legacy_names.VOLUME_FIELDS)
 class Keeps(msgspec.Struct, frozen=True):
-    """What a service keeps beyond the life of its replicas."""
+    """A service's volume: the directories that persist across replicas and are replicated to other nodes."""
 
     folders: Annotated[tuple[_Folder, ...], Meta(min_length=1, max_length=16)] = ("/data",)
-    """Where its programs find them."""
+    """The absolute paths at which the service's programs see the persistent directories."""
     writes: Literal["consistent", "available"] | None = None
-    """Whether an answer waits until enough computers have what it confirms, or the service goes on in both halves of a group.
-    Unsaid, it is chosen at the first deploy: `consistent` where three computers can vote."""
+    """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
+    it. With `available`, the service keeps running on both sides of a partition. If unset, it is chosen at
+    the first deploy: `consistent` if three nodes can vote.
+    """
     seats: Annotated[int, Meta(ge=1, le=SEATS_MAX)] = 3
-    """Computers that keep the data."""
+    """How many nodes store the volume."""
     ignore: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
-    """Paths below the folders that are not worth keeping."""
+    """Paths below the volume's directories that are not replicated."""
     bytes_max: _Bytes = 10 * 1024**3
 
 
 NAMED_MAX = 64
-"""Members, and computers, that may be named to run one service."""
+"""The most members, and the most nodes, that can be listed as allowed to run one service."""
 
 
 class RunsOn(msgspec.Struct, frozen=True):
-    """Whose computers may run a service, beside its owner's: those of these members, and these ones, by their ids in
-    hexadecimal digits; neither: any member's.
+    """The nodes that may run a service in addition to its owner's nodes.
+
+    They are the nodes of `members` and the listed `nodes`, both given as hexadecimal ids. If both are empty,
+    any member's node may run it.
     """
 
     members: Annotated[tuple[_Id, ...], Meta(max_length=NAMED_MAX)] = ()
@@ -122,18 +127,18 @@ class RunsOn(msgspec.Struct, frozen=True):
 
     @property
     def anybody(self) -> bool:
-        """Whether it may be any member's computer."""
+        """Whether any member's node may run the service."""
         return not (self.members or self.nodes)
 
 
 PROGRAMS_MAX = 32
 PORTS_MAX = 32
 VOLUMES = "/volumes"
-"""The one folder that a household `keeps`: each of its volumes is a folder in it."""
+"""The only directory in a pod's volume. Each named volume of its containers is a subdirectory."""
 USUAL_CAPABILITIES = (
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
 )  # fmt: skip
-"""What root may do in a container, inside its user namespace: Podman's choice."""
+"""The Linux capabilities that root has by default in a container's user namespace, as in Podman."""
 FURTHER_CAPABILITIES = (
     "AUDIT_WRITE",
     "IPC_LOCK",
@@ -143,7 +148,7 @@ FURTHER_CAPABILITIES = (
     "SYS_PTRACE",
     "SYS_RESOURCE",
 )
-"""What may be asked for beside those: in a user namespace they reach no farther than the household."""
+"""The additional capabilities that a container may request. In a user namespace, they affect only the pod."""
 SECRET_MARK = re.compile(r"\{\{secret:([A-Za-z_][A-Za-z0-9_]{0,47})\}\}")
 
 _Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}$(?!\n)")]
@@ -155,69 +160,92 @@ Condition = Literal["started", "healthy", "completed"]
 
 @public_names(legacy_names.MOUNT_FIELDS)
 class Mount(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a container finds at the absolute path `target`, instead of what its image has there."""
+    """A file system that is mounted in a container at the absolute path `target`."""
 
     kind: Literal["volume", "content", "tmpfs"]
-    """A volume is shared by all who name it, and kept if the service `keeps`; while empty it is filled from the image, as Docker does.
-    Content is a file or folder of the service's object; what is written to it dies with the replica. A tmpfs is memory."""
+    """The kind of mount. A `volume` is shared by all containers that name it, and persists if the service has
+    a volume; as in Docker, an empty one is populated from the image. `content` is a file or directory from
+    the service's files, and changes to it are lost with the replica. A `tmpfs` is held in memory.
+    """
     target: _Path
     source: _Path = ""
-    """A volume's name, or `NAME/FOLDER` for a part of it; of content its path in the object."""
+    """For a volume, its name, or `NAME/DIRECTORY` for a subdirectory.
+
+    For content, its path in the service's files.
+    """
     read_only: bool = False
     seed: _Path = ""
-    """A folder of the object with which an empty volume begins, instead of what the image has."""
+    """A directory in the service's files that populates an empty volume instead of the image's content."""
     no_copy: bool = False
-    """An empty volume stays empty."""
+    """Whether an empty volume stays empty instead of being populated from the image."""
     filled: bool = False
-    """Content is one file with marks of secrets in it."""
+    """Whether the content is a single file whose secret placeholders are substituted."""
     mode: Annotated[int, Meta(ge=0, le=0o1777)] | None = None
-    """Of a tmpfs, or of content that is one file."""
+    """The permission bits of a tmpfs, or of content that is a single file."""
     owner: tuple[Annotated[int, Meta(ge=0, le=65535)], Annotated[int, Meta(ge=0, le=65535)]] = (0, 0)
-    """User and group of content."""
+    """The user id and group id that own mounted content."""
     size_bytes: _Bytes = 0
-    """Of a tmpfs; 0: as much as the container's memory allows."""
+    """The size of a tmpfs, in bytes. With 0, only the container's memory limit applies."""
 
 
 @public_names(legacy_names.CONTAINER_FIELDS)
 class Program(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One container of a household. What is left out is as its image says.
+    """One container of a pod. Settings that are omitted come from its image.
 
-    `{{secret:NAME}}` in `command`, `entrypoint`, `env` and the command of `health` stands for that secret; it gets no others.
+    `{{secret:NAME}}` in the command, entrypoint, environment or health check command is replaced by that
+    secret. The container gets no other secrets.
     """
 
     name: _Host
-    """By which the others find it."""
+    """The host name by which the pod's other containers reach this one."""
     folder: _Path = ""
-    """Which folder of the service's object has its image."""
+    """The directory in the service's files that holds the container's image."""
     command: tuple[str, ...] = ()
     env: dict[str, str] = {}
     limits: Limits = Limits(0.0, 0, 0)
-    """Its own bounds; where one is 0, only that of the whole service holds."""
+    """The container's own resource limits.
+
+    Where a value is 0, only the limit of the whole service applies.
+    """
     health: HealthCheck | None = None
-    """Only a `command` counts, as with Docker; one without switches off the image's check."""
+    """The container's health check.
+
+    As in Docker, only `command` is used, and a check without one disables the image's check.
+    """
     entrypoint: tuple[str, ...] | None = None
-    """Where it is said, even empty, the image's command does not count either."""
+    """The entrypoint. If it is set, even to an empty list, the image's command is ignored too."""
     user: _Path = ""
     groups: _Hosts = ()
-    """Further groups of its user."""
+    """The supplementary groups of the container's user."""
     workdir: _Path = ""
     mounts: Annotated[tuple[Mount, ...], Meta(max_length=64)] = ()
-    """A `VOLUME` of the image that is no target here becomes a volume by itself."""
+    """The container's mounts.
+
+    Each `VOLUME` of the image that is not a target here becomes a volume of its own.
+    """
     hostname: _Host | None = None
-    """What it calls itself, else `name`; the others find it by this too."""
+    """The container's own host name, which defaults to `name`.
+
+    Other containers can reach it by this name too.
+    """
     aliases: _Hosts = ()
     networks: _Hosts = ("default",)
-    """It knows and reaches those with which it has one in common."""
+    """The networks that the container joins.
+
+    It can resolve and reach the containers with which it shares one.
+    """
     network_of: _Host | None = None
-    """The program whose address and loopback it shares."""
+    """The container whose address and loopback interface this container shares."""
     extra_hosts: Annotated[dict[_Host, str], Meta(max_length=64)] = {}
-    """Further names, with their addresses."""
+    """Additional host names, mapped to their addresses."""
     after: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = {}
-    """The programs that it waits for; `completed` is an end with 0."""
+    """The containers that must reach a condition before this one starts. `completed` means exit status 0."""
     restart: Literal["always", "on-failure", "no"] = "on-failure"
-    """When it is started again by itself. One that fails and is not, or fails again and again, ends the replica."""
+    """The restart policy. A container that fails and is not restarted, or that fails repeatedly, ends the
+    replica.
+    """
     essential: bool = True
-    """Whether its health and its failing count for the replica."""
+    """Whether the container's health and failure affect the whole replica."""
     read_only: bool = False
     init: bool = False
     tty: bool = False
@@ -225,93 +253,127 @@ class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     stop_signal: Annotated[str, Meta(pattern=r"^[A-Z0-9+]{0,16}$")] = ""
     shm_bytes: _Bytes = 0
     capabilities: Annotated[tuple[str, ...], Meta(max_length=32)] = USUAL_CAPABILITIES
-    """Of `USUAL_CAPABILITIES` and `FURTHER_CAPABILITIES`."""
+    """The container's Linux capabilities, chosen from `DEFAULT_CAPABILITIES` and `EXTRA_CAPABILITIES`."""
     no_new_privileges: bool = False
     ulimits: Annotated[dict[_Host, tuple[int, int]], Meta(max_length=16)] = {}
-    """Soft and hard, -1 for none; never more than the computer's owner has."""
+    """Resource limits as (soft, hard) pairs, where -1 means unlimited.
+
+    They never exceed the limits of the node's owner.
+    """
     sysctls: Annotated[dict[_Host, _Path], Meta(max_length=16)] = {}
-    """Only those of its own network: `net.…`."""
+    """Kernel parameters. Only those of the container's own network namespace (`net.*`) are allowed."""
 
 
 @public_names(legacy_names.PORT_FIELDS)
 class Port(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A way into a household."""
+    """A port that a container of a pod exposes."""
 
     program: _Host
     number: Annotated[int, Meta(ge=0, le=65535)] = 0
-    """Where the program listens; 0: where its variable `PORT` or its image says, else where it is found to."""
+    """The port on which the container listens.
+
+    With 0, it comes from the `PORT` variable or the image, or else is detected.
+    """
     protocol: Literal["http", "tcp", "udp"] = "http"
     published: _Port | None = None
-    """The number by which people ask for it, where that is another."""
+    """The port number that clients use, if it differs from `number`."""
 
 
 def secret_mark(name: str) -> str:
-    """What stands for the secret in the words and files of a `Program`."""
+    """Return the placeholder `{{secret:NAME}}` that stands for a secret in a container's settings and
+    files.
+    """
     return f"{{{{secret:{name}}}}}"
 
 
 def with_secrets(text: str, secrets: Mapping[str, str]) -> str:
-    """The text with these secrets in the place of their marks."""
+    """Return `text` with each `{{secret:NAME}}` replaced by its value.
+
+    Unknown placeholders stay unchanged.
+    """
     return SECRET_MARK.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
 
 
 @public_names(legacy_names.SPECIFICATION_FIELDS)
 class Specification(msgspec.Struct, frozen=True):
-    """What a service is, as people say it: the same in the API, in the group's records and for its environment."""
+    """The user's definition of a service. The API, the records and the execution environments all use it."""
 
     name: str
     environment: str
-    """The kind of environment that runs it."""
+    """The kind of execution environment that runs the service."""
     command: tuple[str, ...] = ()
-    """The program and its arguments, looked up where it runs; empty where nothing is executed, or the files say it."""
+    """The program and its arguments, resolved on the node that runs it.
+
+    It is empty if nothing is executed, or if the service's files define the command.
+    """
     env: dict[str, str] = {}
     uses: tuple[str, ...] = ()
-    """What its program may reach: services by their names, and the Internet as `network:internet`."""
+    """What the program may connect to: services by name, and the Internet as `network:internet`."""
     secrets: Annotated[tuple[str, ...], Meta(max_length=SECRETS_MAX)] = ()
-    """The names of the secrets without which it must not start."""
+    """The names of the secrets that must be set before the service can start."""
     limits: Limits = Limits()
     health: HealthCheck = HealthCheck()
     stop_grace_s: _Seconds = 5.0
     public: bool = False
     domains: tuple[str, ...] = ()
     labels: dict[str, str] = {}
-    """What a computer that runs it must be labelled with."""
+    """The labels that a node must have to run the service."""
     keeps: Keeps | None = None
     runs_on: RunsOn = RunsOn()
     programs: Annotated[tuple[Program, ...], Meta(max_length=PROGRAMS_MAX)] = ()
-    """All containers of a household: one replica runs them together, within `limits`. `command` and `env` do not count then."""
+    """The containers of a pod, which one replica runs together within `limits`.
+
+    If it is set, `command` and `env` are ignored.
+    """
     raw: bool = False
-    """Whether it takes any bytes, not only HTTP. Then nobody tells it who asks, and it must believe no header that says so."""
+    """Whether the service accepts raw TCP instead of only HTTP. It then gets no identity headers, and must
+    not trust any that it receives.
+    """
     inherits_listener: bool = False
-    """Whether its program is handed a listening socket, as by systemd (`LISTEN_FDS`), instead of opening a port."""
+    """Whether the program receives a listening socket, as with systemd's socket activation (`LISTEN_FDS`),
+    instead of opening a port.
+    """
     used_by: Annotated[tuple[str, ...], Meta(max_length=64)] | None = None
-    """The services whose programs may use it; None: those of its owner. Names become ids, in hexadecimal digits, when it is deployed."""
+    """The services whose programs may call this one, or None for all services of its owner.
+
+    Names are replaced by hexadecimal ids at deploy.
+    """
     origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
-    """Other sites whose pages may ask it through a member's browser, as that member."""
+    """Other web origins whose pages may call the service from a member's browser, with that member's
+    identity.
+    """
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
-    """The ways into its `programs`. The first that is not UDP is where the service's name leads, and what `health` looks at."""
+    """The ports of the pod's containers.
+
+    The first one that is not UDP receives requests to the service's name, and the service's health check.
+    """
     home: _Origin | None = None
-    """The one address at which its program believes itself: gateways translate between it and the one that was asked for."""
+    """The fixed base URL that the program believes it has.
+
+    Gateways rewrite between it and the URL that the client requested.
+    """
 
     def start_s(self, object_bytes: int) -> float:
-        """How long a small computer may take to unpack so much and to start it."""
+        """Return how many seconds a slow node may take to unpack `object_bytes` of files and start the
+        service.
+        """
         return self.health.start_period_s + object_bytes / UNPACKED_BYTES_PER_S
 
     @property
     def services_used(self) -> tuple[str, ...]:
-        """The names of the services that its program may reach."""
+        """The names of the other services that the program may connect to."""
         return tuple(use for use in self.uses if USED_PATTERN.fullmatch(use))[:SERVICES_USED_MAX]
 
     @property
     def outgoing(self) -> bool:
-        """Whether its program wants to reach the Internet."""
+        """Whether the program requests Internet access."""
         return OUTGOING_USE in self.uses
 
 
 class SignedSpecification(Specification, frozen=True, kw_only=True):
-    """One version of a service, as its owner's node signed it: with `object`, the folder of its files.
+    """One version of a service as it is stored in a signed record.
 
-    `version` grows with every modification.
+    `object` is the directory object with the service's files, and `version` grows with every modification.
     """
 
     owner: MemberId
@@ -321,13 +383,15 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
 
     @property
     def said(self) -> Specification:
-        """What people said of it."""
+        """The specification as the user wrote it, without the owner, version and object."""
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A person's word on where a service's data begin: at its first deploy, and with a higher `epoch` at every take-over.
-    `began_ms` names the life that `first` was in then, as its announcement does.
+    """A user's decision on which node's data a volume starts from.
+
+    It is written at the first deploy, and with a higher `epoch` at each forced failover. `began_ms`
+    identifies the run of `bootstrap_node` at that time, as in its announcement.
     """
 
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
@@ -336,12 +400,13 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """One existing service as the catalogue gives it: the merged content of its records.
+    """An existing service in the catalog, merged from its records.
 
-    `epoch` grows with every activation. `short` tells whether it holds its short name; otherwise it resolves as `name--member`. `conflicts` names
-    the record kinds of which a concurrent change lost and is kept. `adopted_by` is empty while the service belongs to
-    who created it; `delegates` may change it beside its owner. `secrets` are sorted by name; the version that
-    `specification` shows grows with each change of them, too.
+    `epoch` grows with every activation. If `has_short_name` is false, the service resolves only as
+    `name--member`. `conflicts` lists the record kinds in which a concurrent change lost and is still stored.
+    `adopted_by` is the owner after a transfer, and is empty while the creator owns the service. `delegates`
+    may change it like the owner. `secrets` are sorted by name, and each change to them also raises the
+    version in `specification`.
     """
 
     id: ServiceId
@@ -355,24 +420,29 @@ class Service(msgspec.Struct, frozen=True):
     delegates: tuple[MemberId, ...] = ()
     secrets: tuple[SealedSecret, ...] = ()
     frontiers: tuple[tuple[bytes, int], ...] = ()
-    """Logs by their names, and up to which number its program's names count there even if their computer may run it no more."""
+    """(log name, record number) pairs, up to which the service's object names in that log stay valid even if
+    the log's node may no longer run the service.
+    """
     origin: Origin = Origin()
     binned_ms: int = 0
-    """When it was put into the bin (Unix time), where it is inactive and keeps all that it has; else 0."""
+    """When the service was moved to the trash (Unix time in milliseconds), or 0. A service in the trash is
+    inactive but keeps all its data.
+    """
 
     @property
     def seats(self) -> int:
-        """How many computers shall keep its data. If any, `replicas` is 1."""
+        """The desired number of volume replicas, or 0 without a volume. With a volume, `replicas` is 1."""
         return self.specification.keeps.seats if self.specification.keeps else 0
 
     @property
     def writes(self) -> Literal["consistent", "available"]:
+        """The consistency mode of the service's volume, which defaults to `consistent`."""
         keeps = self.specification.keeps
         return keeps.writes if keeps is not None and keeps.writes is not None else "consistent"
 
     @property
     def lacking(self) -> tuple[str, ...]:
-        """The secrets that it needs and that nobody has set: without them it does not start."""
+        """The names of the required secrets that are not set. The service does not start until they are."""
         have = {secret.name for secret in self.secrets}
         return tuple(name for name in self.specification.secrets if name not in have)
 
@@ -382,20 +452,25 @@ class Service(msgspec.Struct, frozen=True):
 
     @property
     def owner(self) -> MemberId:
+        """The member who currently owns the service."""
         return self.adopted_by or self.specification.owner
 
     def lets_use(self, user: Service) -> bool:
-        """Whether the programs of that service may ask this one, under their own name."""
+        """Return whether the programs of the service `user` may call this service under their own
+        identity.
+        """
         used_by = self.specification.used_by
         if used_by is not None:
             return user.id.hex() in used_by
-        # Anybody can give a member a service, and as its maker go on changing it.
+        # Anyone can transfer a service to a member and keep changing it as its creator, so check the creator
+        # too.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
     def entrusted_to(self, node: NodeId, member: MemberId | None) -> bool:
-        """Whether this computer, which is that member's, may master the service, run it, get its keys, and say where it is.
+        """Return whether the node, which `member` owns, may master, run and locate the service and get its
+        keys.
 
-        All who have to know ask this. A role may forbid more (`core/contract/roles.py`).
+        The member's role may impose further restrictions (`core/contract/roles.py`).
         """
         runs_on = self.specification.runs_on
         if runs_on.anybody:
@@ -405,20 +480,28 @@ class Service(msgspec.Struct, frozen=True):
 
 
 def is_disputed(rivals: Sequence[Service]) -> bool:
-    """Whether the first of these, which all claim one name or domain, would get what is meant for another's named computers."""
+    """Return whether a name or domain that all `rivals` claim must go to none of them.
+
+    This is the case if the first rival would take it from another member's service that is restricted to
+    specific nodes.
+    """
     others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
     return any(not one.specification.runs_on.anybody for one in others)
 
 
 def lacking_text(service: Service) -> str:
-    """Why a service that lacks secrets does not start, and what to do."""
+    """Return a message that names the service's unset secrets and the command that sets them."""
     one = len(service.lacking) == 1
     names = ", ".join(service.lacking)
     return f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: `colla secret set`"
 
 
 def check_kind(kind: str) -> str:
-    """Return `kind` when it can name execution environments; raise `CollaError("bad_kind")`."""
+    """Return `kind` if it is a valid name for a kind of execution environment.
+
+    Raises:
+        CollaError: `bad_kind`.
+    """
     if KIND_PATTERN.fullmatch(kind) is None:
         raise CollaError(
             "bad_kind",
@@ -429,7 +512,11 @@ def check_kind(kind: str) -> str:
 
 
 def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
-    """Return `origins` when browsers call sites so; raise `CollaError("bad_origin")`."""
+    """Return `origins` if each is a valid web origin, such as `https://example.org`.
+
+    Raises:
+        CollaError: `bad_origin`.
+    """
     for origin in origins:
         if ORIGIN_PATTERN.fullmatch(origin) is None:
             raise CollaError(
@@ -441,7 +528,7 @@ def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class Hidden(msgspec.Struct, frozen=True):
-    """A text that must not be shown. Its `repr` tells nothing of it, not even how long it is."""
+    """A plaintext secret. Its `repr` reveals neither the text nor its length."""
 
     text: str
 
@@ -450,17 +537,18 @@ class Hidden(msgspec.Struct, frozen=True):
 
 
 class WrappedKey(msgspec.Struct, frozen=True, array_like=True):
-    """A content key, readable by the one node (`model/sealing.py`)."""
+    """A content key that is encrypted for one node (see `model/encryption.py`)."""
 
     node: Annotated[NodeId, KEY]
     wrapped: Annotated[bytes, Meta(min_length=WRAPPED_KEY_BYTES, max_length=WRAPPED_KEY_BYTES)]
 
 
 class SealedSecret(msgspec.Struct, frozen=True):
-    """One secret as the catalogue gives it. `id` (the digest of its record) changes with every new value.
+    """One secret in the catalog. `id` is the digest of its record, so it changes with every new value.
 
-    `keys` are for the nodes that could read it from the start; `set_ms` is when it was set (Unix time), `author` on
-    which node, `past` the newest acts of the membership that were known there.
+    `keys` holds the content key, wrapped for the nodes that could read the secret from the start. The node
+    `author` set it at `set_ms` (Unix time), and `membership_heads` are the latest membership operations that
+    this node knew.
     """
 
     name: str
@@ -473,13 +561,17 @@ class SealedSecret(msgspec.Struct, frozen=True):
 
 
 def is_secret_name(name: str) -> bool:
-    """Whether a secret can have that name."""
+    """Return whether `name` is a valid environment variable name for a secret and is not reserved."""
     reserved = name.startswith(RESERVED_PREFIXES) or name in RESERVED_NAMES
     return SECRET_NAME_PATTERN.fullmatch(name) is not None and not reserved
 
 
 def check_secret_name(name: str) -> str:
-    """Return `name` when a secret can have it; raise `CollaError("bad_secret_name")` saying what is one."""
+    """Return `name` if it is a valid name for a secret.
+
+    Raises:
+        CollaError: `bad_secret_name` if it is malformed or reserved.
+    """
     if SECRET_NAME_PATTERN.fullmatch(name) is None:
         raise CollaError(
             "bad_secret_name",
@@ -496,7 +588,11 @@ def check_secret_name(name: str) -> str:
 
 
 def check_secret_names(names: Iterable[str]) -> tuple[str, ...]:
-    """The names, sorted, each once. Raises `CollaError`: `bad_secret_name`, `too_many_secrets`."""
+    """Validate secret names, and return them sorted and without duplicates.
+
+    Raises:
+        CollaError: `bad_secret_name` or `too_many_secrets`.
+    """
     found = tuple(sorted({check_secret_name(name) for name in names}))
     if len(found) > SECRETS_MAX:
         raise CollaError("too_many_secrets", f"A service has {SECRETS_MAX} secrets at most.")

@@ -1,10 +1,11 @@
-"""Computed once for all nodes of a process: pure functions of bytes, where a simulation runs many nodes beside each other.
+"""Optional process-wide memoization of pure functions, for simulations that run many nodes in one process.
 
-Every node of a group verifies and decodes what every other one does. In a simulation all of them live in one process: there
-`begin_sharing` may be called, and from then on a `shared` function looks first whether it has the answer to the very
-same arguments. A real node does not call it, and nothing is remembered.
+Every node of a group verifies and decodes the same bytes. A simulation calls `enable_memoization`, after
+which each `memoized` function computes its result only once for the same arguments. A real node never enables
+it, and caches nothing.
 
-Invariant: a shared function depends on nothing but its arguments and its answers are never changed, so that nobody can tell.
+Invariant: a memoized function depends only on its arguments, and its results are never mutated, so the cache
+is not observable.
 """
 
 from __future__ import annotations
@@ -17,24 +18,27 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 ANSWERS_MAX = 32_768
-"""Answers that one function remembers; then it forgets all of them at once."""
+"""The most results that one function caches. A full cache is cleared completely."""
 
 _sharing = False
 
 
 def begin_sharing() -> None:
-    """From now on answers are remembered, in this process, until it ends."""
+    """Turn on caching for all `memoized` functions for the rest of this process."""
     global _sharing
     _sharing = True
 
 
 def shared(function: Callable[P, T]) -> Callable[P, T]:
-    """Remember what this function answers, once sharing began. What it raises is not remembered."""
+    """Decorate a pure function to cache its results once memoization is enabled.
+
+    Exceptions are not cached.
+    """
     return sharing(ANSWERS_MAX)(function)
 
 
 def sharing(answers_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """As `shared`, for functions whose arguments or answers are large."""
+    """Return a decorator like `memoized` that caches at most `results_max` results, for large values."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         answers: dict[Any, T] = {}

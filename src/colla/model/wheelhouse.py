@@ -1,7 +1,8 @@
-"""How the Python packages of a service travel: the names in a wheelhouse, agreed between who deploys and who runs.
+"""The layout of a wheelhouse, which carries a service's Python packages from the deploying node to executors.
 
-A folder of a service may hold `wheelhouse/`: wheels, and beside them one lock per target, `python3.12-linux-x86_64.txt`,
-that names each package with its version and the SHA-256 of the one wheel that fits this target. Pure: names and lines only.
+A service's directory may contain `wheelhouse/`, with wheels and one lock file per target, such as
+`python3.12-linux-x86_64.txt`. The lock file lists each package with its version and the SHA-256 hash of the
+wheel for that target. This module only handles names and text, and does no I/O.
 """
 
 from __future__ import annotations
@@ -13,19 +14,21 @@ import msgspec
 
 FOLDER: Final = "wheelhouse"
 LOCK_BYTES_MAX: Final = 1 << 20
-"""Longest lock; one of 2,000 packages has a quarter of it."""
+"""The largest lock file, in bytes. A lock file with 2,000 packages takes a quarter of it."""
 WHEELS_MAX: Final = 1000
-"""Packages of one target."""
+"""The most packages for one target."""
 _LOCK: Final = re.compile(r"python(\d{1,2}\.\d{1,3})-([a-z0-9]{1,20})-([a-z0-9_]{1,30})\.txt")
 _LINE: Final = re.compile(
     r"([A-Za-z0-9._-]+)==([A-Za-z0-9.!+_-]+) --hash=sha256:([0-9a-f]{64})(?: # ([^\s/\\]+\.whl))"
 )
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-"""Operating systems disagree on what processors are called."""
+"""Operating systems use different names for the same processor architecture."""
 
 
 class Target(msgspec.Struct, frozen=True, order=True):
-    """What a wheel has to fit: Python's version as in 3.12, the operating system and the processor."""
+    """The platform that a wheel must support: Python version (such as "3.12"), operating system and
+    architecture.
+    """
 
     python: str
     system: str
@@ -33,24 +36,26 @@ class Target(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def of(cls, version: tuple[int, int], system: str, machine: str) -> Target:
-        """From `sys.version_info[:2]`, `sys.platform` and `platform.machine()`."""
+        """Return the target for the values of `sys.version_info[:2]`, `sys.platform` and
+        `platform.machine()`.
+        """
         machine = machine.lower()
         return cls(f"{version[0]}.{version[1]}", system, _MACHINES.get(machine, machine))
 
     @classmethod
     def of_lock(cls, name: str) -> Target | None:
-        """The target of a lock's file name; None for other files."""
+        """Return the target that a lock file's name encodes, or None if it is not the name of a lock file."""
         found = _LOCK.fullmatch(name)
         return cls(*found.groups()) if found is not None else None
 
     @property
     def platform(self) -> str:
-        """As people write it: linux-x86_64."""
+        """The operating system and architecture, such as `linux-x86_64`."""
         return f"{self.system}-{self.machine}"
 
     @property
     def lock(self) -> str:
-        """The name of its lock."""
+        """The file name of this target's lock file."""
         return f"python{self.python}-{self.platform}.txt"
 
     def __str__(self) -> str:
@@ -58,7 +63,7 @@ class Target(msgspec.Struct, frozen=True, order=True):
 
 
 class LockedWheel(msgspec.Struct, frozen=True, order=True):
-    """One line of a lock."""
+    """One entry of a lock file: a package, its version, and the hash and file name of its wheel."""
 
     name: str
     version: str
@@ -67,18 +72,23 @@ class LockedWheel(msgspec.Struct, frozen=True, order=True):
 
     @property
     def fits_everywhere(self) -> bool:
-        """Whether no processor, operating system or version of Python 3 is named in it."""
+        """Whether the wheel is pure Python and works on every platform and Python 3 version."""
         return self.file.endswith(("-py3-none-any.whl", "-py2.py3-none-any.whl"))
 
 
 def write_lock(wheels: list[LockedWheel]) -> str:
-    """The text of a lock, in the form that pip and uv read."""
+    """Return the text of a lock file for the wheels, in the requirements format that pip and uv read."""
     lines = [f"{one.name}=={one.version} --hash=sha256:{one.sha256} # {one.file}\n" for one in sorted(wheels)]
     return "".join(lines)
 
 
 def read_lock(text: str) -> list[LockedWheel]:
-    """The wheels of a lock; nothing else may stand in it, no option and no address. Raises `ValueError`."""
+    """Parse the text of a lock file.
+
+    Raises:
+        ValueError: A line is not a pinned, hashed package (options and URLs are rejected), or there are too
+            many packages.
+    """
     wheels = []
     for line in text.splitlines():
         if not line.strip():

@@ -1,6 +1,7 @@
-"""`python -m colla.node FOLDER`: the node's process, what `colla up` becomes.
+"""Entry point of the node daemon: `colla up` executes `python -m colla.node DIRECTORY`.
 
-It imports no face: the command line's libraries would stay in memory as long as the node runs (15 MB measured).
+This module must not import the CLI, whose libraries would stay in memory while the node runs (measured: 15
+MB).
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ FAULT_CHARACTERS_MAX = 300
 
 
 def main() -> int:
-    """Run the node of a folder; returns the exit code."""
+    """Run the node of the group directory given on the command line and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m colla.node", description="Run the node of a group's folder."
+        prog="python -m colla.node", description="Run the node daemon for a group directory."
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--quiet", action="store_true", help="log into the folder's file only")
-    parser.add_argument("--verbose", action="store_true", help="log details as well")
-    parser.add_argument("--json", action="store_true", help="say errors as JSON")
+    parser.add_argument("--quiet", action="store_true", help="log only to the log file in the group directory")
+    parser.add_argument("--verbose", action="store_true", help="include debug messages in the log")
+    parser.add_argument("--json", action="store_true", help="print errors as JSON")
     options = parser.parse_args()
-    # Environments and replicas have working folders of their own.
+    # The path must be absolute because environments and replicas have their own working directories.
     folder = options.folder.absolute()
     try:
         log_to(folder, quiet=options.quiet, level=logging.DEBUG if options.verbose else logging.INFO)
@@ -45,22 +46,22 @@ def main() -> int:
     except OSError as error:
         ended = _said_of(error, folder)
     except Exception as error:
-        log.exception("a fault of colla ended the node")
-        ended = CollaError("fault", _fault_text(error), "`colla node logs` tells where.")
+        log.exception("an internal error stopped the node")
+        ended = CollaError("fault", _fault_text(error), "Run `colla node logs` to see the traceback.")
     if options.json:
         said = msgspec.json.encode(ApiError(ended.code, ended.message, ended.hint)).decode()
     else:
         said = f"colla: {ended}"
     if options.quiet:
-        log.error("the node cannot run: %s", ended)
+        log.error("the node failed: %s", ended)
     print(said, file=sys.stderr)
     return FAILED
 
 
 def _fault_text(error: Exception) -> str:
-    # Some libraries put whole backtraces into their messages.
+    # Some libraries include whole backtraces in their messages.
     first = str(error).partition("\n")[0][:FAULT_CHARACTERS_MAX]
-    return f"This is a fault of colla: {type(error).__name__}: {first}"
+    return f"Internal error in colla: {type(error).__name__}: {first}"
 
 
 def _said_of(error: OSError, folder: Path) -> CollaError:

@@ -1,7 +1,7 @@
-"""Apps of the shelf and dropped Compose files, installed for the group's page as `colla app install` would.
+"""Installation of catalog apps and uploaded Compose files from the dashboard, like `colla app install`.
 
-Invariants: catalogues come by their address, never by a path of this computer; the page is shown the passwords that were generated for it
-just now, and no others.
+Invariants: catalogs are added only by URL, never by a local path. The dashboard receives only the passwords
+that were generated for its current request.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from colla.node.api.services import check_room, deploy
 from colla.node.files import PutOrder, is_left_out
 
 AT_ONCE_MAX: Final = 3
-"""Each takes one of the node's few threads for as long as its images come."""
+"""Each installation occupies one of the node's few threads while it downloads images."""
 
 
 class Installed(msgspec.Struct, frozen=True):
-    """What the page is told."""
+    """The result of an installation: the service name, generated passwords and notes for the user."""
 
     name: str
     generated: dict[str, str]
@@ -41,7 +41,7 @@ class Installed(msgspec.Struct, frozen=True):
 
 
 def said_by(body: types.DroppedRequest) -> Said:
-    """What the page's form says."""
+    """Convert the dashboard's deploy form into deploy options."""
     return Said(
         name=name_like(body.name) or None,
         env=body.values,
@@ -51,7 +51,7 @@ def said_by(body: types.DroppedRequest) -> Said:
 
 
 class Installing:
-    """For one node's page."""
+    """Installs apps for the dashboard of one node and tracks their progress."""
 
     def __init__(self, node: NodeParts) -> None:
         self._node = node
@@ -59,7 +59,13 @@ class Installing:
         self._doing: dict[str, str] = {}
 
     async def answer(self, method: str, parts: list[str], raw: bytes) -> object:
-        """What is asked below `app-catalog/`. Raises `CollaError`."""
+        """Handle a dashboard request below `/api/app-catalog/` and return a JSON-encodable result.
+
+        Args:
+            parts: The path segments after `app-catalog/`.
+        Raises:
+            CollaError: `not_found` for an unknown path, `bad_request`, or any error of `install`.
+        """
         match method, parts:
             case "GET", ["progress"]:
                 return dict(self._doing)
@@ -70,8 +76,8 @@ class Installing:
                 if not is_address(source):
                     raise CollaError(
                         "bad_request",
-                        "That is no address.",
-                        "It begins with https://. `colla app catalog add` takes files too.",
+                        "The catalog source is not a URL.",
+                        "It must start with https://. To add a local file, use `colla app catalog add`.",
                     )
                 await asyncio.to_thread(self._shelf.add, source)
                 return types.Done()
@@ -83,14 +89,20 @@ class Installing:
                 ):
                     return await self.install(path, known, replacing=body.replace)
             case _:
-                raise CollaError("not_found", "The page cannot ask for this.")
+                raise CollaError("not_found", "The dashboard API has no such route.")
 
     async def install(self, path: Path, known: Circumstances, *, replacing: bool) -> Installed:
-        """Deploy a Compose file under the name that is said. Raises `CollaError`: `name_taken`, `busy`, `no_capacity`, and as the reader."""
+        """Deploy the Compose file at `path` under the name given in the deploy options.
+
+        Args:
+            replacing: Whether an existing service of that name may be replaced.
+        Raises:
+            CollaError: `name_taken`, `busy`, `no_capacity`, or any error of `read_compose`.
+        """
         name = known.said.name or ""
         if name in self._doing or len(self._doing) >= AT_ONCE_MAX:
             raise CollaError(
-                "busy", f"{', '.join(self._doing)} is being installed.", "Wait until that is done."
+                "busy", f"Installation is already in progress for: {', '.join(self._doing)}.", "Wait for it to finish, then try again."
             )
         self._doing[name] = ""
         try:
@@ -107,8 +119,8 @@ class Installing:
         known = replace(known, gateway_port=int(node.gateway.address.rpartition(":")[2]), room_bytes=room)
         existing = core.catalogue.by_name(name)
         if existing is not None and not replacing:
-            text = f"There is something called {name} already."
-            raise CollaError("name_taken", text, "Choose another name, or put this in its place.")
+            text = f"A service named {name} already exists."
+            raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
         if existing is None or existing.owner != core.membership.owner_of(core.identity.node):
             return known
         values = {key: value.text for key, value in core.keyring.reveal(existing.id)}

@@ -1,10 +1,13 @@
-"""Hands the bundle to who was invited, by plain HTTP on the TCP port that has the number of the node's UDP port.
+"""An HTTP server that lets invitees download the colla installer bundle.
 
-The door is open, at the router too, only while this computer has a bundle and a ticket is open: one made here, or any if this
-computer lets newcomers in and can be reached. So the line of an invitation works while the inviter's computer is hidden or off.
+The server uses plain HTTP on the TCP port with the same number as the node's UDP port. The port is open, and
+mapped on the router, only while this node has a bundle and an invite is open. The invite must have been
+created here, unless this node admits new members and is reachable. An invite's install command therefore
+works even if the inviter is offline or behind NAT.
 
-Invariants: nothing but this computer's own bundle is ever sent, and only to who names the path of an open ticket; anybody else
-gets not one byte. A path tells nothing of its ticket: it is an argument of `wget`.
+Invariants: only this node's own bundle is sent, and only to a client that requests the path of an open
+invite. Other clients receive no bytes at all. The path reveals nothing about the join token, because it
+appears on the `wget` command line.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ from colla.node.settings import KeptSettings
 log = logging.getLogger(__name__)
 
 BUNDLE_STREAM = "bundle"
-"""Carries the hash of a bundle and a path; back comes the address on the Internet at which that is handed out, or nothing."""
+"""Stream kind. The request is a bundle hash and a path; the response is the public download address
+or empty.
+"""
 LOOK_S = 5.0
 TICKET_LOOK_S = 0.2
 ASK_S = 6.0
@@ -44,14 +49,17 @@ HEAD_BYTES_MAX = 4096
 HEAD_S = 10.0
 SEND_S = 1800.0
 WAITING_MAX = 64
-"""Connections that have named no path yet; the oldest gives way, so that silent ones keep nobody out."""
+"""Limit on connections that have not sent a request.
+
+The oldest is closed, so idle ones cannot block others.
+"""
 SENDING_MAX = 32
 ADDRESSES_MAX = 2
-"""In a line, of this computer's own and of other computers each: one that does not answer costs the friend nine seconds."""
+"""Limit on own and on peer addresses in an install command. Each dead one delays the invitee by 9 s."""
 
 
 class Bundle(msgspec.Struct, frozen=True):
-    """The file as it was when it was read."""
+    """The metadata of the installer bundle file at the time it was read."""
 
     file: Path
     changed_ns: int
@@ -60,12 +68,12 @@ class Bundle(msgspec.Struct, frozen=True):
     needs: str
 
     def path(self, ticket: bytes) -> str:
-        """Where it is for who holds the ticket with this public key."""
+        """Return the secret URL path of the bundle for the join token with this public key."""
         return digest(b"colla bundle" + ticket + self.sha256.encode())[:10].hex()
 
 
 class BundleDoor:
-    """The door of one node."""
+    """Serves this node's installer bundle to invitees while an invite is open."""
 
     def __init__(self, core: Callable[[], Core], links: Links, settings: KeptSettings) -> None:
         self._core = core
@@ -81,13 +89,13 @@ class BundleDoor:
         self._visits = Chores()
 
     async def run(self) -> None:
-        """Open and close as tickets come and go, until cancelled."""
+        """Open and close the port as invites are created and expire. Runs until canceled."""
         while True:
             await self._look()
             await asyncio.sleep(LOOK_S)
 
     async def close(self) -> None:
-        """Close the port, at the router too, and break off what is being sent."""
+        """Close the port and its router mapping, and abort running downloads."""
         listener, router, self._listener, self._router = self._listener, self._router, None, None
         if listener is not None:
             listener.close()
@@ -96,7 +104,10 @@ class BundleDoor:
             await router.close()
 
     async def offer(self, ticket: str) -> InstallReport | None:
-        """How somebody without colla follows this ticket, which was just made here; None without a bundle."""
+        """Build the shell command that installs colla and joins with a newly created join token.
+
+        Returns None if this node has no installer bundle.
+        """
         await self._look()
         if (bundle := self._bundle) is None:
             return None
@@ -112,14 +123,15 @@ class BundleDoor:
         near = []
         if self._listener is not None:
             ips = [ip for ip in own_ips()[0] if ":" not in ip][:ADDRESSES_MAX] or ["127.0.0.1"]
-            # Who forwarded a port by hand may have done so for UDP alone: worth a try, but no promise.
+            # A manually forwarded port may be UDP only, so this address is worth trying but not counted as
+            # public.
             near = [with_port(name, settings.port) for name in (settings.contribution.address, *ips) if name]
         addresses = list(dict.fromkeys((*outside, *near)))
         line = invitation_line(ticket, addresses, path, bundle.sha256, bundle.size_bytes) if addresses else ""
         return InstallReport(line, bool(outside), bundle.needs, self._problem)
 
     def _reachable(self) -> list[NodeId]:
-        """The computers that are here, let newcomers in, and say that anybody gets through to them."""
+        """Return the online nodes that admit new members and announce that they are publicly reachable."""
         presence = self._core().presence
         entries = ((node, presence.entry(node)) for node in presence.carrying(AgentKind.GROUP))
         return [node for node, entry in entries if entry is not None and entry.announcement.reachable]
@@ -146,7 +158,7 @@ class BundleDoor:
                     await self._open()
                 self._problem = ""
             except OSError as error:
-                problem = f"This computer cannot hand colla out: {error}."
+                problem = f"This node cannot serve the colla installer: {error}."
                 if problem != self._problem:
                     log.warning("%s", problem)
                 self._problem = problem
@@ -162,13 +174,13 @@ class BundleDoor:
             self._router.start()
 
     async def _outside(self) -> str:
-        """Where the Internet finds the door; empty if nowhere."""
+        """Return the server's public address, or "" if it has none."""
         public = [ip for ip in own_ips()[0] if is_public(ip) and ":" not in ip]
         if public and self._listener is not None:
             return join(public[0], self._settings.now.port)
         return (await self._router.asked()).address if self._router is not None else ""
 
-    # -- who was invited ------------------------------------------------------------------------------------
+    # -- downloads ------------------------------------------------------------------------------------------
 
     async def _visit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._waiting) >= WAITING_MAX:
@@ -186,7 +198,7 @@ class BundleDoor:
             if bundle and request.method == "GET" and request.target in paths:
                 await self._send(bundle, writer)
         except (OSError, MalformedHeadError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
-            log.debug("a visit at the bundle's door ended early: %r", error)
+            log.debug("an installer download ended early: %r", error)
         finally:
             writer.close()
 
@@ -203,7 +215,7 @@ class BundleDoor:
         finally:
             self._sending -= 1
 
-    # -- other computers of the group -----------------------------------------------------------------------
+    # -- queries between nodes ------------------------------------------------------------------------------
 
     async def _ask(self, node: NodeId, question: str) -> str:
         try:
@@ -216,21 +228,22 @@ class BundleDoor:
                     await stream.abort()
         except (LinkError, TimeoutError) as error:
             log.info(
-                "%s does not say whether it hands the bundle out: %r", self._core().node_name(node), error
+                "could not ask %s whether it serves the installer: %r", self._core().node_name(node), error
             )
             return ""
-        # On another's word the friend's computer asks nothing in its own home.
+        # Accept only public addresses, so that a peer cannot direct the invitee to hosts in the invitee's
+        # LAN.
         return address if ADDRESS.fullmatch(address) and is_public(address.partition(":")[0]) else ""
 
     async def serve(self, stream: LinkStream) -> None:
-        """Answer an inviter's `BUNDLE_STREAM`."""
+        """Respond to an inviter's query on a `BUNDLE_STREAM` with this node's public download address."""
         try:
             async with asyncio.timeout(ASK_S):
                 sha256, _, path = (await _read_line(stream)).partition(" ")
                 await stream.write(f"{await self._address_for(sha256, path)}\n".encode())
                 await stream.finish()
         except (LinkError, OSError) as error:
-            log.debug("a question about the bundle ended early: %r", error)
+            log.debug("an installer query ended early: %r", error)
         finally:
             await stream.abort()
 
@@ -242,7 +255,7 @@ class BundleDoor:
                     break
                 if path in map(bundle.path, self._tickets()):
                     return await self._outside()
-            # The question has overtaken the ticket's record.
+            # The query arrived before the join token's record did.
             await asyncio.sleep(TICKET_LOOK_S)
         return ""
 

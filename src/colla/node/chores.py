@@ -1,4 +1,4 @@
-"""What a part of the node does in the background: kept track of, ended together, defects made known."""
+"""Tracking of background tasks, so that they stop together and their failures are logged."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ T = TypeVar("T")
 
 
 class Chores:
-    """A set of running coroutines. An exception that one lets out is a defect and goes to the loop's handler, which logs it."""
+    """A set of running asyncio tasks.
+
+    An exception that escapes a task is a bug. It goes to the event loop's exception handler, which logs it.
+    """
 
     def __init__(self) -> None:
         self._running: dict[asyncio.Task[Any], None] = {}
@@ -19,19 +22,19 @@ class Chores:
         return len(self._running)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `work` until it ends or `end` is called."""
+        """Run `coroutine` as a tracked task and return the task."""
         task = asyncio.create_task(work)
         self._running[task] = None
         task.add_done_callback(self._done)
         return task
 
     async def settle(self) -> None:
-        """Wait until all that runs now has ended by itself."""
+        """Wait until all tasks that are running now have finished, without canceling them."""
         if self._running:
             await asyncio.wait(list(self._running))
 
     async def end(self) -> None:
-        """Cancel all that runs and wait until it has ended. May be called by one of them, which goes on."""
+        """Cancel all tasks except the calling one, and wait until they have finished."""
         tasks = [task for task in self._running if task is not asyncio.current_task()]
         for task in tasks:
             task.cancel()
@@ -39,7 +42,7 @@ class Chores:
             await asyncio.wait(tasks)
 
     def cancel(self) -> None:
-        """Cancel all that runs, except the caller, without waiting."""
+        """Cancel all tasks except the calling one, without waiting."""
         for task in self._running:
             if task is not asyncio.current_task():
                 task.cancel()
@@ -47,5 +50,5 @@ class Chores:
     def _done(self, task: asyncio.Task[Any]) -> None:
         self._running.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            context = {"message": "a defect in the background", "exception": error, "task": task}
+            context = {"message": "unhandled exception in a background task", "exception": error, "task": task}
             task.get_loop().call_exception_handler(context)

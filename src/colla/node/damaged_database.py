@@ -1,10 +1,12 @@
-"""What can still be read of a damaged SQLite database, and whether its log of writes was damaged at all. Blocking.
+"""Detects corruption in a SQLite write-ahead log (WAL) and salvages rows from a corrupt database.
 
-SQLite believes its log (WAL) up to the first frame whose checksum is wrong, since a crash leaves such a one behind the last writes
-that were acknowledged. But when another transaction follows, the frame had been synchronised before: then the disk has lost
-something, and SQLite would pass over all that came later without a word.
+SQLite trusts its WAL up to the first frame with a bad checksum, because a crash can leave such a frame after
+the last acknowledged write. But if another transaction follows the bad frame, that frame had already been
+synced. The disk has then lost data, and SQLite would silently ignore all later writes.
 
-Nothing here changes the database. The formats are those of https://www.sqlite.org/fileformat2.html.
+All functions block, and none modifies the original database.
+
+Source: https://www.sqlite.org/fileformat2.html.
 """
 
 from __future__ import annotations
@@ -20,19 +22,24 @@ from typing import NamedTuple
 
 LOG_SUFFIX = "-wal"
 _LOG_HEADER = struct.Struct(">8I")
-"""Magic number, version, bytes of a page, number of the checkpoint, two salts, two sums."""
+"""Magic number, format version, page size, checkpoint number, two salts and two checksums."""
 _FRAME_HEADER = struct.Struct(">6I")
-"""Number of the page, pages of the database if this ends a transaction (else 0), two salts, two sums."""
+"""Page number, database size in pages for a commit frame (otherwise 0), two salts and two checksums."""
 _SUMMED_BYTES = 8
-"""Of a frame's header; all of its page is summed."""
+"""How many bytes of a frame header the checksum covers. It also covers the whole page."""
 _BIG_ENDIAN = 1
-"""This bit of the magic number says in which order the sums read the bytes."""
+"""The bit of the magic number that selects the byte order of the checksums."""
 _ROW_STEPS_MAX = 62
 
 
 class Frame(NamedTuple):
-    """One page in the log: its number, where its bytes are, the pages of the database if it ends a transaction, and whether
-    the sums are right. Page 0: nobody knows whose bytes these are.
+    """One frame of a SQLite write-ahead log, which holds one database page.
+
+    Attributes:
+        page: The page number, or 0 if it is unknown.
+        offset: The byte offset of the page's content in the log.
+        commit_size_pages: The database size if this frame commits a transaction, otherwise 0.
+        valid: Whether the checksums match.
     """
 
     page: int
@@ -42,10 +49,10 @@ class Frame(NamedTuple):
 
 
 class Log:
-    """The log of writes of a database, as it lies on the disk; empty where there is none."""
+    """The parsed write-ahead log file of a SQLite database. It is empty if the file does not exist."""
 
     def __init__(self, database: Path) -> None:
-        """Raises `OSError`."""
+        """Read the log that belongs to `database`. Raises `OSError` if it cannot be read."""
         path = database.with_name(database.name + LOG_SUFFIX)
         self.data = path.read_bytes() if path.exists() else b""
         self.page_bytes = 0
@@ -54,7 +61,7 @@ class Log:
             self._read(database)
 
     def lost_writes(self) -> bool:
-        """Whether something in it is damaged that had been durable."""
+        """Return whether a frame that had already been synced to disk is corrupt."""
         broken = next((place for place, frame in enumerate(self.frames) if not frame.sound), None)
         if broken is None:
             return False
@@ -62,7 +69,7 @@ class Log:
         return ends is not None and any(frame.sound for frame in self.frames[ends + 1 :])
 
     def apply(self, database: Path) -> None:
-        """Write the pages into this copy of the database, damaged ones as they are, up to the last whole transaction."""
+        """Write the log's pages, even corrupt ones, into the file `database`, up to the last valid commit."""
         ends = [place for place, frame in enumerate(self.frames) if frame.sound and frame.pages]
         if not ends:
             return
@@ -80,7 +87,8 @@ class Log:
         order = ">" if magic & _BIG_ENDIAN else "<"
         sums = (first, second)
         if _sums(order, (0, 0), data[: _LOG_HEADER.size - _SUMMED_BYTES]) != sums:
-            # SQLite would ignore all of it. What the header said can be found out elsewhere.
+            # With a corrupt header, SQLite would ignore the whole log. The header's values can be found
+            # elsewhere.
             self.frames.append(Frame(0, 0, 0, sound=False))
             order, page_bytes = ">" if sys.byteorder == "big" else "<", _page_bytes(database)
             salts = list(_FRAME_HEADER.unpack_from(data, _LOG_HEADER.size)[2:4])
@@ -96,20 +104,27 @@ class Log:
             self.frames.append(Frame(page if current else 0, content, pages if current else 0, sound))
             last = len(self.frames) if current else last
             sums = (first, second)
-        # Behind the last one lies what an earlier log left, which was used up.
+        # The remaining frames are left over from an earlier log that was already checkpointed.
         del self.frames[last:]
 
 
 def restored(database: Path, copy: Path) -> None:
-    """Make `copy` the database with all that its log has, whatever of it is damaged. Raises `OSError`."""
+    """Copy `database` to `copy` and apply its write-ahead log there, including corrupt frames.
+
+    Raises:
+        OSError: A file cannot be read or written.
+    """
     shutil.copyfile(database, copy)
     Log(database).apply(copy)
 
 
 def readable_rows(database: Path, table: str, fields: str) -> Iterator[tuple[object, ...]]:
-    """These fields of all rows that SQLite can read, in the order in which they were written; texts as bytes.
+    """Yield every row of `table` that SQLite can still read, in insertion order.
 
-    What is damaged is passed over; whether a row is what was written, only whoever wrote it can tell.
+    Unreadable rows are skipped. The returned rows may still be corrupt, so the caller must verify them.
+
+    Args:
+        fields: Comma-separated column names. Text values are returned as bytes.
     """
     connection = sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro&immutable=1", uri=True)
     connection.text_factory = bytes
@@ -133,7 +148,7 @@ def _rows(
 
 
 def _next_readable(connection: sqlite3.Connection, table: str, fields: str, after: int) -> int | None:
-    """Behind which number of a row, the next one that is greater than `after`, rows can be read again; None: nowhere."""
+    """Return the next rowid above `after` beyond which rows are readable again, or None if there is none."""
 
     def reads(place: int) -> bool:
         try:

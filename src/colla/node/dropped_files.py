@@ -1,8 +1,10 @@
-"""What a person drops on the group's page: kept until it is whole, then deployed as `colla deploy` would.
+"""Dashboard uploads: files are staged until the upload is complete, then deployed like `colla deploy`.
 
-A browser tells no path of this computer, only names and contents; they are written below a folder of their own. Invariants: nothing is
-written elsewhere, whatever the names are; what is dropped is bounded in files and bytes, leaves room on the disk, and is gone when it is
-deployed or refused; what was left unfinished goes at the first drop after `KEPT_S`.
+A browser sends only file names and contents, which are written to one directory per upload.
+
+Invariants: no file name can cause a write outside that directory. An upload is limited in files and bytes,
+leaves free disk space, and is deleted once it is deployed or rejected. An abandoned upload is deleted when a
+new one starts more than `UPLOAD_TTL_S` later.
 """
 
 from __future__ import annotations
@@ -45,16 +47,16 @@ FOLDER: Final = "dropped"
 FILES_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024**3
 ROOM_BYTES_MIN: Final = 1024**3
-"""So much of the disk stays free."""
+"""Uploads must leave this much disk space free."""
 DEPTH_MAX: Final = 32
 NAME_BYTES_MAX: Final = 255
 KEPT_S: Final = 3600.0
-"""A browser that was closed never says that it comes no more."""
+"""How long an idle upload is kept. A closed browser does not report that it has given up."""
 ID_PATTERN: Final = re.compile(r"[0-9a-f-]{8,64}")
 SEVERAL: Final = "files"
-"""What several files are called that have no folder."""
+"""The service name for loose files that are not in a directory."""
 PICTURES: Final = (".jpg", ".jpeg", ".png", ".gif", ".webp", ".avif", ".svg")
-HOW: Final = "`colla deploy` takes larger things."
+HOW: Final = "Use `colla deploy` for larger uploads."
 STYLE: Final = (
     ":root{color-scheme:light dark}body{font:16px/1.6 system-ui,sans-serif;max-width:68rem;margin:2rem auto;padding:0 1rem}"
     "div{display:grid;grid-template-columns:repeat(auto-fill,minmax(13rem,1fr));gap:.6rem}"
@@ -63,7 +65,7 @@ STYLE: Final = (
 
 
 class Heap(msgspec.Struct):
-    """What belongs together, so far."""
+    """The files of one upload that have been received so far."""
 
     folder: Path
     touched_s: float
@@ -72,7 +74,7 @@ class Heap(msgspec.Struct):
 
 
 class Dropped:
-    """All that is being dropped on one node's page."""
+    """Stages and deploys the uploads of one node's dashboard."""
 
     def __init__(self, node: NodeParts) -> None:
         self._node = node
@@ -83,8 +85,14 @@ class Dropped:
         self.installing = Installing(node)
 
     async def take(self, heap_id: str, parts: list[str], pieces: AsyncIterator[bytes]) -> types.Done:
-        """Write one file, named by the parts of its path. Raises `CollaError`: `bad_request`, `too_large`, `disk_full`."""
-        # A browser sends several files at once: none is written while another still clears the place.
+        """Store one file of an upload.
+
+        Args:
+            parts: The segments of the file's relative path.
+        Raises:
+            CollaError: `bad_request`, `too_large` or `disk_full`.
+        """
+        # Browsers send files in parallel. None may be written while another request is still cleaning up.
         async with self._clearing:
             heap = await self._heap(heap_id)
         wrong = [part for part in parts if part in ("", ".", "..") or "/" in part or "\0" in part]
@@ -93,10 +101,10 @@ class Dropped:
             or not 1 <= len(parts) <= DEPTH_MAX
             or max(len(part.encode()) for part in parts) > NAME_BYTES_MAX
         ):
-            raise CollaError("bad_request", "A file of this name cannot be taken.")
+            raise CollaError("bad_request", "The file name is invalid, too long or too deeply nested.")
         heap.files += 1
         if heap.files > FILES_MAX:
-            raise CollaError("too_large", f"At most {FILES_MAX} files can be dropped at once.", HOW)
+            raise CollaError("too_large", f"An upload can have at most {FILES_MAX} files.", HOW)
         path = heap.folder.joinpath(*parts)
         with disk_errors(path.parent):
             await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)
@@ -107,10 +115,14 @@ class Dropped:
         return types.Done()
 
     async def deploy(self, heap_id: str, body: types.DroppedRequest) -> types.WrittenAnswer | Installed:
-        """Deploy what was dropped under this id, and forget it. Raises `CollaError` as `plan_deploy` and the API."""
+        """Deploy the files of an upload as a service, then delete them.
+
+        Raises:
+            CollaError: `not_found` for an unknown upload, or any error of `plan_deploy` or the deploy route.
+        """
         heap = self._heaps.pop(heap_id, None)
         if heap is None:
-            raise CollaError("not_found", "Nothing was dropped.", "Drop it again.")
+            raise CollaError("not_found", "The upload was not found.", "Upload the files again.")
         try:
             if file := await asyncio.to_thread(_compose_in, heap.folder):
                 said = said_by(msgspec.structs.replace(body, name=name_like(body.name) or SEVERAL))
@@ -123,12 +135,13 @@ class Dropped:
 
     async def _heap(self, heap_id: str) -> Heap:
         if not ID_PATTERN.fullmatch(heap_id):
-            raise CollaError("bad_request", "What is dropped needs an id.")
+            raise CollaError("bad_request", "The upload id is invalid.")
         now = time.monotonic()
         if heap_id not in self._heaps:
             old = [one for one, heap in self._heaps.items() if heap.touched_s < now - KEPT_S]
             gone = [self._heaps.pop(one).folder for one in old]
-            # What is there before the first drop was left by a crash. Later it may be what is being deployed.
+            # Files that exist before the first upload were left by a crash. Later, they may belong to a
+            # running deployment.
             gone += [] if self._cleared else [self._folder]
             for folder in gone:
                 await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
@@ -140,18 +153,18 @@ class Dropped:
     def _count(self, heap: Heap, size_bytes: int) -> None:
         heap.size_bytes += size_bytes
         if heap.size_bytes > BYTES_MAX:
-            raise CollaError("too_large", f"At most {BYTES_MAX >> 30} GiB can be dropped.", HOW)
+            raise CollaError("too_large", f"An upload can be at most {BYTES_MAX >> 30} GiB.", HOW)
         if shutil.disk_usage(self._node.folder).free < ROOM_BYTES_MIN:
-            raise CollaError("disk_full", "This computer's disk is almost full.", "Free some space.")
+            raise CollaError("disk_full", "This node's disk is almost full.", "Free some disk space.")
 
     async def _deploy(self, folder: Path, body: types.DroppedRequest) -> types.WrittenAnswer:
         plan = await asyncio.to_thread(recognise, folder, body.name)
         core = self._node.core
         existing = core.catalogue.by_name(plan.specification.name)
         if existing is not None and not body.replace:
-            text = f"There is something called {plan.specification.name} already."
-            raise CollaError("name_taken", text, "Choose another name, or put this in its place.")
-        # Packages are fetched and images unpacked meanwhile: nobody else waits for that.
+            text = f"A service named {plan.specification.name} already exists."
+            raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
+        # Downloading packages and unpacking images is slow, so it runs in a thread.
         staging = contextlib.ExitStack()
         try:
             ready = await asyncio.to_thread(staging.enter_context, prepared(plan, may_build=False))
@@ -171,16 +184,20 @@ def _compose_in(folder: Path) -> Path | None:
 
 
 def recognise(folder: Path, name: str = "") -> DeployPlan:
-    """What was dropped into the folder, as a plan. One folder, or one file that is a whole service, is taken for itself.
+    """Detect what kind of service the uploaded files are and return a deploy plan.
 
-    Files among which there is neither a program nor a page become a page that shows them. Raises `CollaError`: `looks_private`, and as `plan_deploy`.
+    A single subdirectory, WebAssembly module or image archive is deployed directly. Files with neither a
+    program nor an index page become a static site with a generated index page.
+
+    Raises:
+        CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
     private = (
         path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.name in PRIVATE_NAMES
     )
     if found := next((path for path in private if not is_left_out(path)), None):
-        text = f"{found} looks private, and everybody in the group could read it."
-        raise CollaError("looks_private", text, "Take it out. If it is meant, `colla deploy` takes it.")
+        text = f"{found} looks like a private file, and every member of the group could read it."
+        raise CollaError("looks_private", text, "Remove it from the upload. To include it on purpose, use `colla deploy`.")
     inside = sorted(folder.iterdir())
     root = inside[0] if len(inside) == 1 else folder
     said = Said(name=name_like(name) or None)
@@ -202,8 +219,8 @@ def recognise(folder: Path, name: str = "") -> DeployPlan:
             raise
     here = {path.name for path in root.iterdir()}
     if here & {"Dockerfile", "Containerfile", *COMPOSE_NAMES}:
-        text = "This is built first, which the page cannot do."
-        raise CollaError("not_recognized", text, "`colla deploy` takes a Compose file, or the built image.")
+        text = "This project must be built first, which the dashboard cannot do."
+        raise CollaError("not_recognized", text, "Use `colla deploy` with a Compose file or the built image.")
     built = next((root / each for each in BUILT_FOLDERS if (root / each / "index.html").is_file()), None)
     if built is not None:
         return plan_deploy(built, Said(name=said.name or name_like(root.name)))
@@ -216,7 +233,7 @@ def recognise(folder: Path, name: str = "") -> DeployPlan:
 
 
 def listing(folder: Path, title: str) -> str:
-    """A page that shows the files of a folder: pictures as they are, the rest by name."""
+    """Return an HTML page that shows the images in `directory` and links to its other files."""
     shown, named = [], []
     for path in sorted(folder.rglob("*")):
         if not path.is_file() or is_left_out(path.relative_to(folder).as_posix()):

@@ -1,6 +1,7 @@
-"""The few calls that a node makes of a disk: durable writes, and what the disk refuses as `CollaError`. Blocking.
+"""Blocking helpers for durable file writes and for converting disk errors into `CollaError`.
 
-A file is written under another name, synchronised and renamed, so that a crash leaves the old or the new, never a half.
+A file is written under a temporary name, synced and renamed, so that a crash leaves either the old or the new
+contents.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError, full_disk
 
 PROBE_BYTES = 256 * 1024
-"""What is written to see whether a disk takes anything: a quota does not show in what is free."""
+"""The size of a test write. It is needed because disk quotas are not reflected in the reported free space."""
 ROOM_BYTES = 4 * 1024 * 1024
-"""What a database needs at least to go on for a while."""
+"""The minimum free space that a database needs to keep working for a while."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _UNREADABLE = (errno.EACCES, errno.EPERM)
 
 
 def write_durably(temporary: Path, data: bytes) -> None:
-    """Write `data` to the new file `temporary` and wait until it is on the disk. Leaves no file on failure."""
+    """Write `data` to the new file `temporary` and fsync it. On failure, the file is removed."""
     try:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -40,20 +41,24 @@ def write_durably(temporary: Path, data: bytes) -> None:
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Make `data` the content of the file, which only its owner may read. Raises `CollaError` as `disk_errors`."""
+    """Atomically replace the file at `path` with `data`, readable only by its owner.
+
+    Raises:
+        CollaError: `disk_full`, `unreadable` or `disk_failed`.
+    """
     with disk_errors(path):
         write_atomically(path, data, write_durably)
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write every byte; the system may take fewer at once."""
+    """Write all of `data` to the file descriptor, continuing after short writes."""
     view = memoryview(data)
     while view:
         view = view[os.write(descriptor, view) :]
 
 
 def read_whole(path: Path, *, from_disk: bool = False) -> bytes:
-    """The bytes of a file. `from_disk`: the system forgets first what it remembers of it, where it can be told so."""
+    """Return a file's contents. With `from_disk`, bypass the page cache if the OS supports that."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     with os.fdopen(descriptor, "rb", buffering=0) as file:
         if from_disk:
@@ -62,13 +67,13 @@ def read_whole(path: Path, *, from_disk: bool = False) -> bytes:
 
 
 def forget_cached(descriptor: int) -> None:
-    """The next read of the file asks the disk, where the system can be told so."""
+    """Evict the file from the OS page cache, where supported, so that the next read goes to the disk."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def sync_folder(folder: Path) -> None:
-    """Wait until the names in `folder` are on the disk. Windows has no such call and does it by itself."""
+    """Fsync a directory to make its entries durable. This does nothing on Windows, which does not need it."""
     if os.name == "nt":
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
@@ -79,10 +84,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a file or a folder with all in it, read-only or not. Links are removed, never followed."""
+    """Remove a file or a directory tree, even if it is read-only. Symbolic links are never followed."""
     if path.is_dir() and not path.is_symlink():
         for folder, _, _ in os.walk(path):
-            # Nothing can be removed from a read-only folder.
+            # Entries cannot be removed from a read-only directory.
             os.chmod(folder, stat.S_IRWXU)  # noqa: PTH101
         shutil.rmtree(path)
     else:
@@ -90,7 +95,11 @@ def remove_tree(path: Path) -> None:
 
 
 def has_room(folder: Path) -> bool:
-    """Whether a disk takes enough to go on. Raises `CollaError` (`unreadable`, `disk_failed`) when something else is wrong."""
+    """Return whether the disk that holds `directory` has enough free space and accepts a test write.
+
+    Raises:
+        CollaError: `unreadable` or `disk_failed` for any problem other than a full disk.
+    """
     probe = folder / ".room"
     with disk_errors(folder):
         probe.unlink(missing_ok=True)
@@ -104,7 +113,7 @@ def has_room(folder: Path) -> bool:
 
 @contextlib.contextmanager
 def unless_full() -> Iterator[None]:
-    """For writes that a node can do without: on a full disk they are left out. Any other failure is raised."""
+    """Suppress "disk full" and "quota exceeded" errors, for optional writes. Other errors propagate."""
     try:
         yield
     except OSError as error:
@@ -114,7 +123,9 @@ def unless_full() -> Iterator[None]:
 
 @contextlib.contextmanager
 def disk_errors(path: Path) -> Iterator[None]:
-    """Turns what the system says about the disk into `CollaError`: `disk_full`, `unreadable`, `disk_failed`."""
+    """Convert an `OSError` inside the context into `CollaError`: `disk_full`, `unreadable` or
+    `disk_failed`.
+    """
     try:
         yield
     except OSError as error:
@@ -122,6 +133,6 @@ def disk_errors(path: Path) -> Iterator[None]:
             raise full_disk(path) from error
         if error.errno in _UNREADABLE:
             raise CollaError(
-                "unreadable", f"{error.filename or path} cannot be used: {error.strerror}."
+                "unreadable", f"Cannot access {error.filename or path}: {error.strerror}."
             ) from error
         raise CollaError("disk_failed", f"{error.filename or path}: {error.strerror or error}.") from error

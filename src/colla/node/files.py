@@ -1,14 +1,15 @@
-"""The group's files: putting them into the group, getting them back, sealing them for members; and what of that is under way.
+"""Stores, retrieves and shares the group's objects on behalf of users and services.
 
-A put stores the files on this computer, lets copies be made, and names the object once as many copies are durable as
-there can be; interrupted at any point, the same put goes on there. A get brings the object here from whoever holds
-it, verifies all of it and writes it where the person wants it, whole or not at all; damage that is found on the way
-is mended from the other holders first.
+A put stores the files locally, requests copies on other nodes, and binds the name once as many copies as
+possible are durable. If it is interrupted, repeating it resumes it. A get fetches the object from its
+holders, verifies it and writes the target atomically. Local corruption found along the way is repaired from
+other holders first.
 
-Invariants: a transfer belongs to the node, not to whoever asked for it: it goes on when the asking program ends, and
-who asks for the same again waits for the one that runs; at most `TRANSFERS_MAX` run at a time. A content key is
-wrapped for every computer of every recipient, since each has a key of its own, and the putting member is always a
-recipient.
+Invariants:
+- A transfer belongs to the node. It continues if the client disconnects, and an identical request joins it.
+- At most `TRANSFERS_MAX` transfers run at a time.
+- A content key is wrapped for every node of every recipient, because each node has its own key. The member
+  who puts an object is always a recipient.
 """
 
 from __future__ import annotations
@@ -71,18 +72,21 @@ NO_OBJECT = ObjectId(b"")
 LEFT_OUT = (".git", ".hg", ".svn", ".venv", "__pycache__", ".DS_Store")
 PLACE_TIMEOUT_S = 24 * 3600.0
 HOLDERS_MAX = 64
-"""Computers that are asked for an object, one after the other."""
+"""The maximum number of nodes that are asked for an object."""
 MENDS_MAX = 3
-"""So often a get fetches again what turned out damaged on this disk while it was written out."""
+"""How many times a get is attempted if local chunks turn out to be corrupt while the target is written."""
 STORING, COPYING, FETCHING, WRITING, CHECKING = "storing", "copying", "fetching", "writing", "checking"
 
 
 @dataclass(slots=True, eq=False)
 class Transfer:
-    """One put, get or check under way. `phase`: storing, copying, fetching, writing or checking; bytes are those of the phase."""
+    """The progress of one running put, get or check of objects.
+
+    `phase` is storing, copying, fetching, writing or checking. The byte counts refer to the current phase.
+    """
 
     id: str
-    """Of whoever asked first; whoever asked for the same again follows it by a name of its own (`also`)."""
+    """The ID that the first requester chose. The IDs of later, identical requests are in `alias_ids`."""
     kind: str
     name: str
     phase: str
@@ -93,30 +97,30 @@ class Transfer:
     task: asyncio.Task[Any] | None = field(default=None, repr=False)
 
     def enter(self, phase: str, total_bytes: int = 0) -> None:
-        """The next phase begins."""
+        """Start the next phase and reset the byte counts."""
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
 
     def progressed(self, progress: Progress) -> None:
-        """The phase has come so far."""
+        """Update the byte counts of the current phase."""
         self.done_bytes, self.total_bytes = progress.done_bytes, progress.total_bytes
 
 
 class Transfers:
-    """All transfers of a node."""
+    """Tracks a node's running object transfers and merges identical requests."""
 
     def __init__(self) -> None:
         self._running: dict[Hashable, Transfer] = {}
 
     def running(self) -> list[Transfer]:
-        """Those under way, the oldest first."""
+        """Return the running transfers, oldest first."""
         return list(self._running.values())
 
     def find(self, transfer_id: str) -> Transfer:
-        """Raises `CollaError("not_found")` when it is over, or never was."""
+        """Return the running transfer with this ID. Raises `CollaError` (`not_found`) if there is none."""
         for transfer in self._running.values():
             if transfer.id == transfer_id or transfer_id in transfer.also:
                 return transfer
-        raise CollaError("not_found", "There is no such transfer under way.", "Perhaps it is over.")
+        raise CollaError("not_found", "No transfer with this ID is running.", "It may have finished already.")
 
     async def run(
         self,
@@ -124,11 +128,16 @@ class Transfers:
         transfer: Transfer,
         work: Callable[[Transfer], Awaitable[Any]],
     ) -> Any:
-        """Do the work, or wait for the same (`what`) that runs already. Raises `CollaError` (`busy`, `stopped`, …)."""
+        """Run `work(transfer)` and return its result, or join the running transfer with the same `dedup_key`.
+
+        Raises:
+            CollaError: `busy` if too many transfers are running, `stopped` if it is stopped, or an error of
+                `work`.
+        """
         running = self._running.get(what)
         if running is None:
             if len(self._running) >= TRANSFERS_MAX:
-                raise CollaError("busy", "Too many transfers are under way.", "Try again when one is over.")
+                raise CollaError("busy", "Too many transfers are running on this node.", "Try again when one has finished.")
             running = transfer
             running.id = running.id[:ID_CHARS_MAX] or secrets.token_hex(8)
             self._running[what] = running
@@ -141,19 +150,22 @@ class Transfers:
         except asyncio.CancelledError:
             if running.task.cancelled():
                 raise CollaError(
-                    "stopped", "It was stopped.", "Ask again: it goes on where it stopped."
+                    "stopped", "The transfer was stopped.", "Repeat the request to resume it."
                 ) from None
             raise
 
     async def stop(self, transfer_id: str) -> None:
-        """Stop a transfer; asked for again, it goes on where it stopped. Raises `CollaError("not_found")`."""
+        """Cancel a transfer. Repeating its request resumes it.
+
+        Raises `CollaError` (`not_found`) for an unknown ID.
+        """
         task = self.find(transfer_id).task
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
     async def close(self) -> None:
-        """The node ends: stop everything."""
+        """Cancel all transfers and wait for them to end."""
         tasks = [one.task for one in self._running.values() if one.task is not None]
         for task in tasks:
             task.cancel()
@@ -167,7 +179,7 @@ class Transfers:
 
 
 class Keys:
-    """Wraps and opens content keys on one node."""
+    """Wraps the content keys of encrypted objects for recipients, and unwraps them with this node's key."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -176,12 +188,12 @@ class Keys:
     def recipients(
         self, membership: MembershipView, names: Sequence[str], me: MemberId
     ) -> tuple[MemberId, ...]:
-        """The members of these names, and the one who asks. Raises `CollaError` (`unknown_member`)."""
+        """Return the sorted IDs of the named members plus `me`. Raises `CollaError` (`unknown_member`)."""
         by_name = {member.name: member.id for member in membership.members()}
         for name in names:
             if name not in by_name:
                 raise CollaError(
-                    "unknown_member", f"There is no member called {name!r}.", "`colla member ls` lists them."
+                    "unknown_member", f"There is no member named {name!r}.", "Run `colla member ls` to list the members."
                 )
         return tuple(sorted({me: None, **{by_name[name]: None for name in names}}))
 
@@ -192,16 +204,17 @@ class Keys:
         content_key: bytes,
         members: tuple[MemberId, ...] | None,
     ) -> Sealing:
-        """The content key for all computers of `members` (None: of the whole group).
+        """Encrypt `content_key` for every node of `members`, or of the whole group if `members` is None.
 
-        Raises `CollaError` (`too_many_recipients`).
+        Raises:
+            CollaError: `too_many_recipients` if there are more than `RECIPIENTS_MAX` such nodes.
         """
         nodes = [one.id for one in membership.nodes() if members is None or one.member in members]
         if len(nodes) > RECIPIENTS_MAX:
             raise CollaError(
                 "too_many_recipients",
-                f"An object can be sealed for {RECIPIENTS_MAX} computers; these members have {len(nodes)}.",
-                "Name fewer members, or put it unsealed: only members can get it anyway.",
+                f"An object can be encrypted for at most {RECIPIENTS_MAX} nodes, but these members have {len(nodes)}.",
+                "Specify fewer recipients, or store it unencrypted. Only group members can get it either way.",
             )
         info = wrap_info(self._identity.group, object_id)
         keys = tuple(
@@ -210,7 +223,7 @@ class Keys:
         return Sealing(members is None, members or (), keys)
 
     def open(self, sealing: Sealing, object_id: ObjectId) -> bytes | None:
-        """The content key, if one is wrapped for this computer."""
+        """Return the object's content key, or None if no valid key is wrapped for this node."""
         info = wrap_info(self._identity.group, object_id)
         for key in sealing.keys:
             if key.node == self._identity.node:
@@ -221,16 +234,20 @@ class Keys:
         return None
 
     def lacking(self, membership: MembershipView, sealing: Sealing) -> list[NodeId]:
-        """Computers of recipients that have no key yet."""
+        """Return the recipients' nodes for which the content key has not been wrapped yet."""
         having = dict.fromkeys(key.node for key in sealing.keys)
         wanted = [one for one in membership.nodes() if sealing.to_group or one.member in sealing.members]
         return [one.id for one in wanted if one.id not in having]
 
 
 class PutOrder(msgspec.Struct, frozen=True):
-    """What to put where. `name` empty: only stored, for a service. `sealed_for` None: not sealed; empty: for the group.
+    """The parameters for storing a file or directory as an object.
 
-    `expected`: as in `NameObject`. `exclude` leaves files of a folder out.
+    Attributes:
+        name: The object's name in the group. If it is empty, the object is stored without one, for a service.
+        encrypted_for: The recipients' names. Empty means the whole group, and None means no encryption.
+        expected: The object that the name must currently refer to. See `NameObject`.
+        exclude: Selects files of a directory to skip.
     """
 
     path: Path
@@ -243,7 +260,7 @@ class PutOrder(msgspec.Struct, frozen=True):
 
 
 class PutDone(msgspec.Struct, frozen=True):
-    """The object and on how many computers it is; `records`: on how many its name is written."""
+    """The result of a put: the stored object, its copies, and how many nodes have persisted its name."""
 
     stored: Stored
     placed: ObjectPlaced
@@ -251,7 +268,10 @@ class PutDone(msgspec.Struct, frozen=True):
 
 
 class GetOrder(msgspec.Struct, frozen=True):
-    """What to get and where to write it. `object`: that version of the name; empty: the current one."""
+    """The parameters for writing a named object to `target`.
+
+    `object` selects a version; empty means current.
+    """
 
     name: str
     target: Path
@@ -261,7 +281,7 @@ class GetOrder(msgspec.Struct, frozen=True):
 
 
 class Files:
-    """Carries out what people and programs ask of the group's files."""
+    """Performs put, get, share, remove and check requests on the group's named objects."""
 
     def __init__(
         self,
@@ -282,13 +302,18 @@ class Files:
         self._keys = Keys(core().identity)
 
     async def close(self) -> None:
-        """Stop what is under way; it can go on after the next start."""
+        """Cancel all running transfers. They can be resumed after a restart."""
         await self.transfers.close()
 
     # -- putting --------------------------------------------------------------------------------------------
 
     async def put(self, order: PutOrder) -> PutDone:
-        """Store, copy and name. Raises `CollaError`: as `ObjectStore.put`, `Names.name`, and `no_capacity`."""
+        """Store a file or directory as an object, replicate it to other nodes, and bind its name.
+
+        Raises:
+            CollaError: `no_capacity` if no node accepts a copy, or an error of `ObjectStore.put` or
+                `ObjectNames.bind`.
+        """
         if order.name:
             self._core().names.check(order.name, self._me(), order.expected, replace=order.replace)
         if (service := service_of(order.name)) is not None:
@@ -345,10 +370,11 @@ class Files:
     # -- getting --------------------------------------------------------------------------------------------
 
     async def get(self, order: GetOrder) -> Version:
-        """Bring the object here and write it to `target`; returns what was got.
+        """Fetch a named object, write it to `options.target`, and return the version that was written.
 
-        Raises `CollaError`: `not_found`, `not_recipient`, `target_exists`, `fetch_failed`, `object_lost`,
-        `quota_exceeded`, `disk_full`.
+        Raises:
+            CollaError: `not_found`, `not_recipient`, `target_exists`, `fetch_failed`, `object_lost`,
+                `quota_exceeded` or `disk_full`.
         """
         version = self.version(order.name, order.object)
         key = self._content_key(order.name, version)
@@ -379,12 +405,16 @@ class Files:
                     return
 
     async def read(self, name: str, object_id: ObjectId) -> AsyncIterator[bytes]:
-        """The content of a named single file, opened if it is sealed. Raises as `get`, and `not_a_file`."""
+        """Yield the decrypted contents of a named single-file object, fetching it first if needed.
+
+        Raises:
+            CollaError: `not_a_file` if the object is a directory, or the same errors as `get`.
+        """
         version = self.version(name, object_id)
         key = self._content_key(name, version)
         if _named(version).folder:
             raise CollaError(
-                "not_a_file", f"{name!r} is a folder.", "Get it into a folder: `colla object get`."
+                "not_a_file", f"{name!r} is a directory, not a single file.", "Download it to a directory with `colla object get`."
             )
         with self._objects.pinned(version.object):
             await self._bring(version, Transfer("", "get", name, FETCHING))
@@ -395,7 +425,7 @@ class Files:
                 yield piece
 
     async def _bring(self, version: Version, transfer: Transfer) -> None:
-        """Fetch what is missing of the object here."""
+        """Fetch the chunks of this version that are missing locally."""
         await self.bring(version.object, version.node, transfer.progressed)
 
     async def bring(
@@ -404,7 +434,11 @@ class Files:
         author: NodeId,
         progressed: Callable[[Progress], None] = lambda progress: None,
     ) -> None:
-        """Fetch what is missing of an object that `author` put. Raises `CollaError`: `fetch_failed`, `object_lost`, `disk_full`."""
+        """Fetch any missing chunks of an object from other nodes, including `author`, which stored it first.
+
+        Raises:
+            CollaError: `fetch_failed`, `object_lost` or `disk_full`.
+        """
         if self._objects.has(object_id):
             return
         found: CopiesFound = await self._ask(CountCopies((object_id,)))
@@ -423,7 +457,11 @@ class Files:
         self._post(ObjectStored(object_id, fetched.size))
 
     def version(self, name: str, object_id: ObjectId = NOTHING) -> Version:
-        """What the name leads to, or the version of it that led to `object_id`. Raises `CollaError("not_found")`."""
+        """Return the current version of `name` or, if `object_id` is given, the version that refers to it.
+
+        Raises:
+            CollaError: `not_found` if there is no such version.
+        """
         entry = self.entry(name)
         versions = (entry.current, *entry.conflicts, *entry.earlier)
         for version in versions if object_id else (entry.current,):
@@ -432,7 +470,7 @@ class Files:
         raise no_such_object(name)
 
     def entry(self, name: str) -> Entry:
-        """All versions of a name. Raises `CollaError("not_found")`."""
+        """Return all versions of an object name. Raises `CollaError` (`not_found`) if the name is unknown."""
         path = clean_path(name)
         entry = self._core().names.find(path)
         if entry is None:
@@ -440,7 +478,7 @@ class Files:
         return entry
 
     def readable(self, version: Version) -> bool:
-        """Whether this computer can open it."""
+        """Return whether this version needs no key or this node has its key."""
         try:
             self._content_key("", version)
         except CollaError:
@@ -455,8 +493,8 @@ class Files:
             return b""
         key = self._keys.open(sealing, version.object)
         if key is None:
-            hint = "Ask who put it to share it with you."
-            raise CollaError("not_recipient", f"{name!r} is sealed for others.", hint)
+            hint = "Ask the member who stored it to share it with you."
+            raise CollaError("not_recipient", f"{name!r} is encrypted, and this node is not one of its recipients.", hint)
         return key
 
     # -- names ----------------------------------------------------------------------------------------------
@@ -464,27 +502,32 @@ class Files:
     async def remove(
         self, name: str, *, replace: bool = False, expected: ObjectId | None = None
     ) -> ObjectNamed:
-        """Let the name lead nowhere; what it led to is forgotten in time. Raises as `Names.remove`."""
+        """Remove an object name. The object is garbage collected later. Raises like `ObjectNames.remove`."""
         done: ObjectNamed = await self._ask(RemoveName(name, expected, replace))
         return done
 
     async def count(self, objects: list[ObjectId]) -> dict[ObjectId, tuple[NodeId, ...]]:
-        """Who of the present computers holds these objects."""
+        """Return, for each object, the online nodes that hold a copy."""
         if not objects:
             return {}
         found: CopiesFound = await self._ask(CountCopies(tuple(dict.fromkeys(objects))))
         return found.holders
 
     async def share(self, name: str, members: tuple[str, ...]) -> ObjectNamed:
-        """Let further members (none named: the whole group) open a sealed object. Raises `CollaError`."""
+        """Add recipients to an encrypted object. If `members` is empty, share it with the whole group.
+
+        Raises:
+            CollaError: The object is unknown, is not encrypted, belongs to a service, or cannot be decrypted
+                here.
+        """
         version = self.version(name)
         named = _named(version)
         if named.under is not None:
             raise CollaError(
-                "not_allowed", f"{name!r} is a service's own.", "Get it, and put it under another name."
+                "not_allowed", f"{name!r} belongs to a service and cannot be shared.", "Download it and store it under another name."
             )
         if named.sealing is None:
-            raise CollaError("not_encrypted", f"{name!r} is not sealed: every member can get it.")
+            raise CollaError("not_encrypted", f"{name!r} is not encrypted, so every member can already get it.")
         key = self._content_key(name, version)
         to: tuple[MemberId, ...] | None = None
         if members and not named.sealing.to_group:
@@ -492,9 +535,12 @@ class Files:
         return await self._reseal(version, key, to, replace=True)
 
     async def reseal_for_newcomers(self) -> int:
-        """Give the keys of this member's sealed objects to recipients' computers that came later; how many objects.
+        """Wrap the keys of this member's encrypted objects for recipient nodes that joined later.
 
-        Of several present computers of one member the first by its id does it.
+        Only the member's online node with the lowest ID does this.
+
+        Returns:
+            The number of objects that were updated.
         """
         core = self._core()
         me = self._me()
@@ -525,7 +571,7 @@ class Files:
     # -- checking -------------------------------------------------------------------------------------------
 
     async def check(self, transfer_id: str = "") -> Checked:
-        """Read every stored chunk of this computer now; what is damaged is fetched again from others."""
+        """Verify every chunk stored on this node now. Corrupt chunks are fetched again from other nodes."""
         transfer = Transfer(transfer_id, "check", "", CHECKING, total_bytes=self._objects.total_bytes())
 
         async def work(running: Transfer) -> Checked:
@@ -536,23 +582,23 @@ class Files:
         done: Checked = await self.transfers.run("check", transfer, work)
         return done
 
-    # -- inside ---------------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------
 
     def _me(self) -> MemberId:
         core = self._core()
         me = core.membership.owner_of(core.identity.node)
         if me is None:
-            raise CollaError("not_a_member", "This computer does not belong to the group.", "Join it first.")
+            raise CollaError("not_a_member", "This node is not a member of the group.", "Join the group first.")
         return me
 
 
 def no_room(placed: ObjectPlaced) -> CollaError:
-    """Nobody keeps a copy (`no_capacity`)."""
-    why = "; ".join(dict.fromkeys(placed.reasons)) or "no computer that is here keeps objects"
+    """Build the `no_capacity` error for an object of which no node accepted a copy."""
+    why = "; ".join(dict.fromkeys(placed.reasons)) or "no online node stores objects"
     return CollaError(
         "no_capacity",
-        f"Nobody in the group could keep it: {why}.",
-        "Let a computer give more of its disk: `colla node contribute --disk`.",
+        f"No node in the group could store the object: {why}.",
+        "Contribute more disk space on a node with `colla node contribute --disk`.",
     )
 
 
@@ -563,5 +609,5 @@ def _named(version: Version) -> Named:
 
 
 def is_left_out(path: str) -> bool:
-    """Whether a file of a deployed folder stays at home: histories, environments and caches are no part of a service."""
+    """Return whether a deploy skips this path because it is version control data, a virtualenv or a cache."""
     return any(part in LEFT_OUT for part in path.split("/"))

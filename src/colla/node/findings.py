@@ -1,6 +1,7 @@
-"""What is wrong with this computer and the group, in the words of `colla doctor`.
+"""Diagnostics for `colla doctor`: problems of this node and of the group.
 
-Owns the damage that was found on this disk since the start. Invariant: each finding is told once as a notice.
+This module owns the list of corruption found on the local disk since the node started. Each finding is
+reported once as a node event.
 """
 
 from __future__ import annotations
@@ -21,25 +22,25 @@ from colla.node.replicas import Replicas
 from colla.node.runner import now
 
 DAMAGES_KEPT = 64
-"""Of each kind, the newest; the log has all."""
+"""How many findings of each kind are kept. The log contains all of them."""
 SERVED_PAUSE_S = 600.0
 SERVED_SHARE = 0.001
-"""What replicas run from is verified again after this pause, or a longer one, so that it takes this share of the time."""
-DISK_HINT = "A disk that does this again should be replaced."
+"""The interval between verifications is extended so that they take at most this fraction of the time."""
+DISK_HINT = "Replace the disk if this happens again."
 DISK_FULL = DoctorLine(
     "problem",
     "disk",
-    f"{full_disk().message} colla only reads: it finds services, and changes and starts nothing.",
-    "Free some space: colla node events that by itself.",
+    f"{full_disk().message} The node is read-only: it can locate services, but cannot change or start anything.",
+    "Free some disk space. The node then recovers automatically.",
 )
 
 
 def findings(core: Core) -> list[DoctorLine]:
-    """What the agents know to be wrong now."""
+    """Return the problems that the core knows of: full disks, duplicate keys, clock skew, lost objects."""
     lines = [DISK_FULL] if core.own.disk_full else []
     for node in filter(core.setting.disk_full, core.setting.others()):
-        text = f"The disk of {core.node_name(node)} is full: it starts no copies."
-        lines.append(DoctorLine("warning", "disk", text, "Ask its owner to free some space."))
+        text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
+        lines.append(DoctorLine("warning", "disk", text, "Ask its owner to free some disk space."))
     lines += [DoctorLine("problem", "key", text, TWICE_HINT) for text in core.presence.twins.twice(now())]
     for node, text in core.clocks.wrong(now()).items():
         lines.append(
@@ -51,7 +52,7 @@ def findings(core: Core) -> list[DoctorLine]:
 
 
 class Damages:
-    """What rotted here: pieces in the store, and the files that replicas run from."""
+    """Records corruption on the local disk, in object store chunks and in the files of replicas."""
 
     def __init__(self, notify: Callable[[Notice], None]) -> None:
         self._notify = notify
@@ -59,22 +60,22 @@ class Damages:
         self._served: deque[ObjectId] = deque(maxlen=DAMAGES_KEPT)
 
     def found(self, damage: Damage) -> None:
-        """The store put a piece aside."""
+        """Record that the object store has quarantined a corrupt chunk, and raise a node event."""
         self._pieces.append(damage)
-        text = f"The piece {short(damage.chunk)} on this disk is damaged ({damage.why}); `colla doctor` tells more."
+        text = f"Chunk {short(damage.chunk)} on this disk is corrupt ({damage.why}). Run `colla doctor` for details."
         self._notify(Notice("chunk_corrupt", text))
 
     async def verify_served(self, replicas: Replicas) -> int:
-        """Read what replicas run from; how many of these copies were damaged."""
+        """Verify the files that replicas run from and return the number of corrupt artifacts."""
         damaged = await replicas.verify()
         for object_id in damaged:
             self._served.append(object_id)
-            text = f"Files of the object {short(object_id)} changed on this disk: replicas that ran from them start anew."
+            text = f"Files of object {short(object_id)} were modified on this disk. The replicas that use them are restarted."
             self._notify(Notice("replica_files_corrupt", text))
         return len(damaged)
 
     async def keep_verifying(self, replicas: Replicas) -> None:
-        """Now and then, until it is cancelled."""
+        """Verify the files of replicas periodically. Runs until canceled."""
         took_s = 0.0
         while True:
             await asyncio.sleep(max(SERVED_PAUSE_S, took_s / SERVED_SHARE))
@@ -83,20 +84,20 @@ class Damages:
             took_s = time.monotonic() - began_s
 
     def lines(self, core: Core, objects: ObjectStore) -> list[DoctorLine]:
-        """One for each, with what has become of it."""
+        """Return one doctor check per recorded corruption, stating whether it has been repaired."""
         lines = []
         partial = {one.object for one in objects.list_objects() if not one.complete}
         for damage in self._pieces:
             of = core.repository.called(damage.objects[0]) if damage.objects else "no object"
-            text = f"The piece {short(damage.chunk)} of {of} was damaged ({damage.why})"
+            text = f"Chunk {short(damage.chunk)} of {of} was corrupt ({damage.why})"
             if objects.has_chunk(damage.chunk) or partial.isdisjoint(damage.objects):
-                lines.append(DoctorLine("warning", "damage", f"{text}; it is missed no more.", DISK_HINT))
+                lines.append(DoctorLine("warning", "damage", f"{text}; it has been repaired or is no longer needed.", DISK_HINT))
             else:
-                hint = f"It is fetched from whoever has it, where it is needed here. {DISK_HINT}"
+                hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
                 lines.append(DoctorLine("problem", "damage", f"{text} and is missing.", hint))
         for object_id in self._served:
             text = (
-                f"The files of {core.repository.called(object_id)} had changed; its copy here was replaced."
+                f"The files of {core.repository.called(object_id)} were modified on disk; its replica on this node was replaced."
             )
             lines.append(DoctorLine("warning", "damage", text, DISK_HINT))
         return lines

@@ -1,6 +1,6 @@
-"""A group's folder on this computer: made by founding the group, or by preparing to join one with a ticket, and then joining.
+"""Creation of a group directory, for a new group or for joining one, and the join retry loop.
 
-Invariant: a folder appears under its name as a whole or not at all, whatever is killed when.
+Invariant: a directory appears under its final name complete or not at all, even if the process is killed.
 """
 
 from __future__ import annotations
@@ -49,14 +49,17 @@ from colla.node.settings import (
 log = logging.getLogger(__name__)
 
 FOUNDING = "founding.msgpack"
-"""The founder's first records: kept beside the database, so that a damaged database does not lose the group."""
+"""The group's first records.
+
+They are also stored outside the database, so that its corruption cannot lose the group.
+"""
 
 CUT_OFF_PREFIX = ".new-"
 CUT_OFF_AFTER_S = 3600.0
 SAME_NAMES_MAX = 100
 JOIN_AGAIN_S = 5.0
 PASSING_HERE = ("timeout", "disk_full", "disk_failed", "unreadable", "internal")
-"""What keeps this computer from joining for now, beside what the group may say."""
+"""Local error codes after which joining is retried, in addition to the group's transient codes."""
 
 
 def found_group(
@@ -70,14 +73,23 @@ def found_group(
     gateway_port: int | None = None,
     lan_discovery: bool = True,
 ) -> Path:
-    """Found a group and return its folder. Raises `CollaError` (`bad_name`, `group_exists`); leaves nothing behind."""
+    """Create a new group with this node as its first node, and return the group directory.
+
+    Args:
+        data_dir: The directory that contains all group directories.
+        election: The group's election mode, a value of `ElectionKind`.
+        port: The UDP port for other nodes, or 0 to choose one at the first start.
+        gateway_port: The local gateway's port, or None to pick one that no other group uses.
+    Raises:
+        CollaError: `bad_name`, `bad_contribution` or `group_exists`. No files are left behind.
+    """
     check_name("group", name)
     check_name("member", member_name)
     check_name("computer", node_name)
     check_contribution(contribution)
     if name == LEFT_FOLDER:
         raise CollaError(
-            "bad_name", f"{name!r} is where a computer keeps groups that it left.", "Choose another name."
+            "bad_name", f"The name {name!r} is reserved for the archive of groups that this node has left.", "Choose another name."
         )
     with _new_folder(home, name) as folder:
         member, node = make_key(folder, MEMBER_KEY), make_key(folder, NODE_KEY)
@@ -121,15 +133,18 @@ def prepare_join(
     lan_discovery: bool = True,
     introducer: str = "",
 ) -> Path:
-    """Make the folder of a node that will ask to be let in when it starts; returns it.
+    """Create and return the directory of a node that will join the group when it starts.
 
-    Where an earlier attempt to join this group was cut off, its folder and keys are used again, with this ticket.
-    Raises `CollaError`: what is wrong with the ticket, `bad_name`, `bad_contribution`, or `already_joined` when this
-    computer is in that group already. An expired ticket is refused here, before anything is made.
+    If an earlier attempt to join this group was interrupted, its directory and keys are reused with the new
+    join token. The other arguments are as for `create_group`.
+
+    Raises:
+        CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
+            `already_joined`. The join token is checked before anything is created.
     """
     ticket = read_ticket(ticket_text)
     if ticket.expires_s < time.time():
-        raise CollaError("invite_expired", "The ticket has expired.", "Ask for a new one: `colla invite`.")
+        raise CollaError("invite_expired", "The invite has expired.", "Ask a member to create a new one with `colla invite`.")
     check_name("group", ticket.group_name)
     check_name("computer", node_name)
     if not ticket.own_computer:
@@ -163,9 +178,12 @@ def prepare_join(
 
 
 def ticket_in(lines: Iterable[str]) -> str:
-    """The ticket in what a person pastes, read no further than to its end. Raises `CollaError` as `read_ticket`.
+    """Extract the join token from pasted text, and read no lines beyond its end.
 
-    Chats break long lines, and people paste the whole invitation.
+    The token may be wrapped across lines or be part of a whole `echo ... | colla join` command.
+
+    Raises:
+        CollaError: `bad_usage` if the input is empty, or an `invite_*` code if the token is invalid.
     """
     text = ""
     for line in lines:
@@ -181,23 +199,31 @@ def ticket_in(lines: Iterable[str]) -> str:
         else:
             break
     if not text:
-        raise CollaError("bad_usage", "No ticket was given.", "As in: echo colla1… | colla join")
+        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla1… | colla join")
     read_ticket(text)
     return text
 
 
 def introducer_of(ticket_text: str) -> str:
-    """The URL of the introducer that a ticket offers, or nothing. Raises `CollaError` as `read_ticket`."""
+    """Return the URL of the external relay in a join token, or "" if there is none.
+
+    Raises:
+        CollaError: An `invite_*` code if the token is invalid.
+    """
     return read_ticket(ticket_text).introducer
 
 
 def add_founding(
     folder: Path, group: GroupId, durable: Durable, notify: Callable[[Notice], None]
 ) -> list[StoreRecord]:
-    """Let the founding file, if this node founded the group, and the database mend each other.
+    """Repair the founding file and the database from each other, if this node created the group.
 
-    What the database lacks is added to `durable`, and returned to be written there. Raises `CollaError("damaged")` when
-    neither has the founding: a group whose only computer this is would be lost in silence.
+    Returns:
+        The founding records that the database lacked. They are already applied to `durable`, and the caller
+        must persist them.
+    Raises:
+        CollaError: `damaged` if neither has the records. A single-node group would otherwise be lost
+            silently.
     """
     path = folder / FOUNDING
     if not path.exists():
@@ -212,13 +238,12 @@ def add_founding(
         if not records:
             raise CollaError(
                 "damaged",
-                f"{path} is damaged, and the database does not have what it said.",
-                "Restore it from a backup. Where the group has other computers: put it and group.db away, start, and "
-                "`colla node connect` to one of them.",
+                f"{path} is corrupt, and the database has no copy of its records.",
+                "Restore the file from a backup. If the group has other nodes, you can instead move it and group.db away, start the node, and run `colla node connect` with the address of another node.",
             )
         replace_file(path, msgspec.msgpack.encode(records))
         notify(
-            Notice("founding_file_repaired", f"{path} was damaged, and was written anew from the database.")
+            Notice("founding_file_repaired", f"{path} was corrupt and has been rebuilt from the database.")
         )
     writes = [StoreRecord(TOPIC_MEMBERSHIP, slot_of(signed), signed) for signed in records]
     lacking = [write for write in writes if (write.topic, write.slot) not in durable.records]
@@ -227,7 +252,7 @@ def add_founding(
 
 
 def _foundings(group: GroupId, records: list[SignedRecord]) -> list[SignedRecord]:
-    """Those that are genuine, and found this group."""
+    """Return the records that have a valid signature and create this group."""
     sound = []
     for signed in records:
         with contextlib.suppress(*UNDECODABLE, ValueError):
@@ -237,32 +262,32 @@ def _foundings(group: GroupId, records: list[SignedRecord]) -> list[SignedRecord
 
 
 class Joining:
-    """Joins with the ticket in the settings; while nobody can be asked, or nobody can admit yet, asks again now and then."""
+    """Joins the group with the join token in the settings, and retries after transient errors."""
 
     def __init__(
         self, settings: KeptSettings, member_seed: bytes, ask: Callable[[Request], Awaitable[object]]
     ) -> None:
-        """`ask` asks the agents of this node. Raises `CollaError`."""
+        """Create the joiner. `submit` sends a request to the core and may raise `CollaError`."""
         self._settings = settings
         self._member_seed = member_seed
         self._ask = ask
         self.problem = ""
-        """Why this node is not in yet."""
+        """Why the last attempt to join failed, or ""."""
         self.again = False
-        """Whether that may pass, so that it goes on trying."""
+        """Whether the last error was transient, so that joining is retried."""
         self._unanswered_since_s: float | None = None
 
     def unanswered_s(self) -> float:
-        """For how long it has asked in vain; 0 if something else is in its way."""
+        """Return for how many seconds no node has responded, or 0 if joining failed for another reason."""
         return 0.0 if self._unanswered_since_s is None else time.monotonic() - self._unanswered_since_s
 
     async def run(self, joined: Callable[[], bool]) -> None:
-        """Until it is in, or will never be."""
+        """Try to join until it succeeds or fails permanently."""
         began_s = self._unanswered_since_s = time.monotonic()
         while True:
             settings = self._settings.now
             try:
-                if not joined():  # A crash may have come between the admission and the note of it.
+                if not joined():  # The node may have crashed after joining but before it cleared the token.
                     await self._ask(
                         JoinGroup(
                             settings.ticket, self._member_seed, settings.member_name, settings.node_name
@@ -273,14 +298,14 @@ class Joining:
                 if str(error) != self.problem:
                     log.error("joining failed: %s", error)
                 self.problem = str(error)
-                # Here and there it has expired by now, whosever clock was wrong.
+                # The token has now expired on both nodes, whichever clock was wrong.
                 over = error.code == CLOCKS_DIFFER and read_ticket(settings.ticket).expires_s < time.time()
                 self.again = error.code in (*PASSING_CODES, *PASSING_HERE) and not over
                 self._unanswered_since_s = began_s if error.code == NOBODY_ANSWERED else None
                 if not self.again:
                     return
                 if error.code == NOBODY_ANSWERED:
-                    continue  # That took its time, and the inviter may dial back at any moment.
+                    continue  # The attempt already waited, and the inviter may dial back at any moment.
             else:
                 self.problem, self.again = "", False
                 return
@@ -293,29 +318,29 @@ def _peers(ticket: TicketText, introducer: str) -> tuple[Peer, ...]:
 
 
 def _unfinished(home: Path, group: str) -> Path | None:
-    """The folder of an attempt to join this group that nobody answered. Raises `CollaError("already_joined")`."""
+    """Return the directory of an unfinished attempt to join this group. Raises `already_joined`."""
     for folder in groups(home):
         try:
             settings = read_settings(folder)
         except CollaError:
-            continue  # Another group's settings, damaged or not, are no matter of this one.
+            continue  # Another group's corrupt settings must not block this one.
         if settings.group != group:
             continue
         if not settings.ticket:
             raise CollaError(
                 "already_joined",
-                f"This computer is in the group {settings.group_name} already, in {folder}.",
-                "`colla up` starts its node, `colla status` asks it.",
+                f"This node already belongs to the group {settings.group_name} (directory {folder}).",
+                "Run `colla up` to start the node, or `colla status` to inspect it.",
             )
         return folder
     return None
 
 
 def _free_gateway_port(home: Path, group: str = "") -> int:
-    """The default port, or the next one that no other group of this computer has: each keeps its own for good."""
+    """Return the first port, starting at the default, that no other local group has reserved."""
     taken: dict[int, None] = {}
     for folder in groups(home):
-        # Another group's settings, damaged or not, are no matter of this one.
+        # Another group's corrupt settings must not block this one.
         with contextlib.suppress(CollaError):
             settings = read_settings(folder)
             if settings.group != group:
@@ -326,19 +351,19 @@ def _free_gateway_port(home: Path, group: str = "") -> int:
 
 
 def _free_name(home: Path, name: str) -> str:
-    """The group's name, with a number when another group here is called so."""
+    """Return the group's name, with a numeric suffix if a local group already uses that name."""
     for number in range(1, SAME_NAMES_MAX + 1):
         numbered = name if number == 1 else f"{name}-{number}"
         if numbered != LEFT_FOLDER and not (home / numbered).exists():
             return numbered
     raise CollaError(
-        "group_exists", f"This computer has too many groups called {name!r}.", "Leave one first."
+        "group_exists", f"This machine has too many groups named {name!r}.", "Leave one of them first."
     )
 
 
 @contextlib.contextmanager
 def _new_folder(home: Path, name: str) -> Iterator[Path]:
-    """A folder to fill, which then appears under its name as a whole, or not at all."""
+    """Yield a temporary directory to fill, and rename it to `name` if the block succeeds."""
     folder = home / name
     if folder.exists():
         raise _group_exists(folder)
@@ -349,8 +374,8 @@ def _new_folder(home: Path, name: str) -> Iterator[Path]:
     except OSError as error:
         raise CollaError(
             "bad_data_directory",
-            f"{folder} cannot be made: {error.strerror}.",
-            "Choose another folder with --home.",
+            f"Cannot create {folder}: {error.strerror}.",
+            "Choose another data directory with `--home`.",
         ) from None
     try:
         write_directory_version(fresh)
@@ -359,7 +384,7 @@ def _new_folder(home: Path, name: str) -> Iterator[Path]:
             fresh.rename(folder)
         except OSError:
             if folder.exists():
-                raise _group_exists(folder) from None  # Somebody else was faster.
+                raise _group_exists(folder) from None  # Another process created it first.
             raise
     except BaseException:
         shutil.rmtree(fresh, ignore_errors=True)
@@ -371,13 +396,13 @@ def _new_folder(home: Path, name: str) -> Iterator[Path]:
 def _group_exists(folder: Path) -> CollaError:
     return CollaError(
         "group_exists",
-        f"This computer has a group called {folder.name!r} already, in {folder}.",
-        "`colla up` starts its node. For another group, choose another name, or another folder with --home.",
+        f"A group named {folder.name!r} already exists in {folder}.",
+        "Run `colla up` to start its node. To create another group, choose another name, or another data directory with `--home`.",
     )
 
 
 def _clear_cut_off(home: Path) -> None:
-    """Remove what founding or joining left here when it was killed; not what another process makes right now."""
+    """Remove temporary directories left by killed processes. Recent ones may still be in use."""
     for left in home.glob(f"{CUT_OFF_PREFIX}*"):
         if time.time() - left.stat().st_mtime > CUT_OFF_AFTER_S:
             shutil.rmtree(left, ignore_errors=True)

@@ -1,6 +1,8 @@
-"""The door that this computer contributes, kept in step with the group's passes and the computer's addresses; and its name, `colla.local`.
+"""Management of the contributed LAN gateway and of its name, `colla.local`.
 
-The name is answered by multicast DNS (RFC 6762) while a pass opens something here. Several gateways of a house all answer: any will do.
+The gateway follows changes to the group's access tokens and to this node's addresses. The name is announced
+by multicast DNS (RFC 6762) while an access token grants access to some service. If a LAN has several
+gateways, all of them respond, and any one works.
 """
 
 from __future__ import annotations
@@ -30,18 +32,21 @@ log = logging.getLogger(__name__)
 
 TEND_S = 2.0
 HOME_NETWORKS = tuple(map(ip_network, ("192.168.0.0/16", "10.0.0.0/8", "172.16.0.0/12")))
-"""Of RFC 1918, the likeliest for a home's first."""
+"""The RFC 1918 ranges, with the most common one for home networks first."""
 WEB_TYPE = "_http._tcp.local."
 
 
 def home_ips() -> list[str]:
-    """This computer's addresses in home networks."""
+    """Return this node's private IPv4 addresses, the most likely home network first."""
     ips = own_ips()[0]
     return [ip for network in HOME_NETWORKS for ip in ips if ip_address(ip) in network]
 
 
 class NodePasses:
-    """Implements `access.house.KnownPasses`. `multicast`: the owner lets this node announce itself in its network."""
+    """Looks up access tokens in the core on behalf of the LAN gateway.
+
+    `multicast` is whether the owner allows this node to announce itself in the LAN.
+    """
 
     def __init__(self, core: Callable[[], Core], *, multicast: bool) -> None:
         self.multicast = multicast
@@ -50,6 +55,7 @@ class NodePasses:
         self._showing = lru_cache(PROOFS_KEPT)(showing)
 
     def holder(self, password: str) -> Holder | None:
+        """Return the details of the valid access token with this password, or None."""
         core = self._core()
         found = core.passes.valid(self._key(password).public, now())
         if found is None:
@@ -59,9 +65,11 @@ class NodePasses:
         )
 
     def showing(self, password: str, service: ServiceId) -> ForPass:
+        """Return the proof that the token's holder requests `service` through this node."""
         return ForPass(self._showing(self._key(password), self._core().identity.node, service))
 
     def opened(self) -> dict[ServiceId, str]:
+        """Return the names, by id, of all services to which some valid token grants access."""
         core = self._core()
         lists = [one.given.services for one in core.passes.every(now()) if one.fate == "valid"]
         named, all_of_them = {service for one in lists for service in one}, () in lists
@@ -73,7 +81,7 @@ class NodePasses:
 
 
 class HouseDoor:
-    """Tends one gateway from `open` to `close`."""
+    """Runs one LAN gateway and keeps its listeners and mDNS announcement up to date."""
 
     def __init__(self, gateway: HouseGateway, passes: NodePasses, tell: Callable[[Notice], None]) -> None:
         self._gateway = gateway
@@ -86,7 +94,11 @@ class HouseDoor:
         self._zeroconf: AsyncZeroconf | None = None
 
     async def open(self) -> None:
-        """Raises `CollaError` (`port_in_use`, …), and then nothing is open."""
+        """Start listening and refreshing.
+
+        Raises:
+            CollaError: For example `port_in_use`. No listener stays open in that case.
+        """
         try:
             await self._gateway.open(home_ips())
         except CollaError:
@@ -95,12 +107,16 @@ class HouseDoor:
         self._chores.spawn(self._keep_tending())
 
     async def close(self) -> None:
+        """Close all listeners and withdraw the mDNS announcement."""
         await self._chores.end()
         async with self._tending:
             await asyncio.gather(self._gateway.close(), self._answer_to_name(()))
 
     async def ways_in(self, password: str) -> tuple[str, dict[str, str]]:
-        """The link that lets a browser in with this pass, and the addresses of its services; none where no phone gets here."""
+        """Return the login link for an access token, and the LAN addresses of its services.
+
+        Both are empty if the token is invalid or this node has no LAN address.
+        """
         await self._tend()
         gateway, holder = self._gateway, self._passes.holder(password)
         if holder is None or not gateway.ips:
@@ -121,7 +137,7 @@ class HouseDoor:
                 await self._gateway.tend(home_ips())
             except CollaError as error:
                 if str(error) != self._complaint:
-                    self._tell(Notice("listener_failed", f"Phones cannot get in here. {error}"))
+                    self._tell(Notice("listener_failed", f"The LAN gateway cannot accept connections. {error}"))
                 self._complaint = str(error)
 
     async def _answer_to_name(self, ips: tuple[str, ...]) -> None:
@@ -142,4 +158,4 @@ class HouseDoor:
                 )
                 await (await self._zeroconf.async_register_service(about, cooperating_responders=True))
         except (OSError, ZeroconfError) as error:
-            log.info("%s is not answered on this network: %s", LOCAL_NAME, error)
+            log.info("cannot announce %s on this network: %s", LOCAL_NAME, error)

@@ -1,9 +1,10 @@
-"""The last seconds of a node: it ends within ten of them, whatever hangs, and says what it waits for.
+"""Bounded shutdown: a node exits within ten seconds even if something hangs, and logs what it waits for.
 
-Three stand behind each other. Each step of the goodbye is waited for until its moment, and then left behind. A thread ends the
-process if that did not, as when a disk never answers. `colla down` kills a process in which not even that runs.
+There are three safeguards. Each shutdown step has a deadline, after which it is abandoned. A timer thread
+exits the process if that is not enough, for example when the disk hangs. Finally, `colla down` kills the
+process.
 
-Nothing is lost by any of them that a power failure would not take, too: what was acknowledged is on the disk.
+None of them loses more than a power failure would, because acknowledged writes are already on disk.
 """
 
 from __future__ import annotations
@@ -24,48 +25,52 @@ from colla.environments.runtime import RuntimeFolder
 log = logging.getLogger(__name__)
 
 RUN_FOLDER = "run"
-"""In a group's folder: the runtime folders of its environments."""
+"""The subdirectory of the group directory that holds the environments' runtime directories."""
 DOORS_BY_S, GOODBYE_BY_S, REPLICAS_BY_S, ENVIRONMENTS_BY_S, FILES_BY_S = 2.2, 3.2, 4.5, 6.5, 7.0
-"""Since the node began to stop: what one step does not need is left for the next."""
+"""Deadlines in seconds since shutdown began. Time that one step does not use is available to the next."""
 PROCESS_BY_S = 7.5
 STEP_S_MIN = 0.2
-"""Also a step that comes late is tried."""
+"""The minimum time for a step, so that it is attempted even after its deadline."""
 SAY_AFTER_S = 1.0
 
 
 class LastSeconds:
-    """The time from now on, given to one step after the other."""
+    """Runs shutdown steps against deadlines that are measured from the creation of this object."""
 
     def __init__(self) -> None:
         self._began_s = time.monotonic()
 
     def left_s(self, by_s: float) -> float:
-        """How long it is until that moment."""
+        """Return the seconds until `deadline_s` after the timer's start, but at least `STEP_S_MIN`."""
         return max(STEP_S_MIN, self._began_s + by_s - time.monotonic())
 
     async def wait_for(self, what: str, work: Awaitable[object], by_s: float) -> None:
-        """Wait for `work`, at most until that moment. If it fails, the log says so: the steps after it are due all the same."""
+        """Await `work` and cancel it `deadline_s` seconds after the timer's start.
+
+        Failures and timeouts are logged instead of raised, because the later steps must still run.
+        """
         step = asyncio.ensure_future(work)
         await asyncio.wait({step}, timeout=min(SAY_AFTER_S, self.left_s(by_s)))
         if not step.done():
             log.info("%swaiting for %s", STOPPING, what)
             await asyncio.wait({step}, timeout=self.left_s(by_s))
         if not step.done():
-            log.warning("%sno longer waiting for %s", STOPPING, what)
+            log.warning("%stimed out waiting for %s", STOPPING, what)
             step.cancel()
         elif not step.cancelled() and (error := step.exception()) is not None:
             log.error("%sfailed while waiting for %s: %s", STOPPING, what, error, exc_info=error)
 
 
 def end_process_soon(folder: Path) -> None:
-    """End this process after `PROCESS_BY_S`, if it is still there."""
+    """Start timers that exit this process after `PROCESS_BY_S` seconds if it is still running."""
 
     def last_words() -> None:
-        log.warning("%ssomething hangs, the disk perhaps; colla ends without it", STOPPING)
+        log.warning("%sshutdown is stuck, possibly on the disk; forcing exit", STOPPING)
         with suppress(OSError):
             (folder / PID_NAME).unlink()
 
-    # Two threads, since last words need the disk. It was asked to stop, and does: whoever starts failed nodes again must not.
+    # Use two threads because logging can block on the disk. Exit with 0, so that a service manager does not
+    # restart a node that was asked to stop.
     for timer in (
         threading.Timer(FILES_BY_S + STEP_S_MIN, last_words),
         threading.Timer(PROCESS_BY_S, os._exit, [0]),
@@ -75,7 +80,7 @@ def end_process_soon(folder: Path) -> None:
 
 
 def kill_node(folder: Path, pid: int, *, keep_replicas: bool) -> None:
-    """From outside: kill the node of this folder, and what it runs unless that shall be kept."""
+    """Kill the node process `pid` with SIGKILL, and its replicas too unless `keep_replicas` is set."""
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
     if not keep_replicas:

@@ -1,10 +1,10 @@
-"""Before the computer sleeps, its pens and votes go to others.
+"""Handover of primary leases and votes to other nodes before the machine sleeps.
 
-logind puts sleep off, for five seconds unless it is set otherwise, while somebody holds a lock of the kind "delay", and announces it by
-the signal `PrepareForSleep` (https://systemd.io/INHIBITOR_LOCKS). `systemd-inhibit` holds the lock and `gdbus` hears the signal.
-Where either is missing or refused, a lid that closes is a sudden death like any other.
+logind delays sleep, by default for five seconds, while a process holds a "delay" inhibitor lock, and
+announces sleep with the `PrepareForSleep` signal (https://systemd.io/INHIBITOR_LOCKS). `systemd-inhibit`
+holds the lock and `gdbus` receives the signal. If either is unavailable, the group treats sleep like a crash.
 
-Invariant: both programs end when their input closes, so neither outlives the node.
+Invariant: both programs exit when their stdin closes, so neither outlives the node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from colla.model.errors import CollaError
 log = logging.getLogger(__name__)
 
 BOOTED_BY_SYSTEMD = Path("/run/systemd/system")
-LOCK = ("systemd-inhibit", "--what=sleep", "--mode=delay", "--who=colla", "--why=Data are handed over", "cat")
+LOCK = ("systemd-inhibit", "--what=sleep", "--mode=delay", "--who=colla", "--why=Handing over volumes to other nodes", "cat")
 LISTEN = (
     *("sh", "-c", '"$@" & exec >&-; read _; kill $!', "sh"),
     *(
@@ -44,7 +44,11 @@ def _has_logind() -> bool:
 
 
 async def watch_lid(has_seats: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]) -> None:
-    """From this computer's first seat on: `hand_over(True)` before each sleep, which waits for it, and `hand_over(False)` after."""
+    """Call `hand_over(True)` before each system sleep and `hand_over(False)` after each wake-up.
+
+    Sleep is delayed until the call returns. Monitoring starts once this node has a volume replica. Returns
+    immediately if logind is not available.
+    """
     if not _has_logind():
         return
     while not has_seats():  # noqa: ASYNC110 (the agents, which are made anew now and then, wake nobody)
@@ -57,11 +61,11 @@ async def watch_lid(has_seats: Callable[[], bool], hand_over: Callable[[bool], A
             try:
                 await hand_over(SLEEPS in line)
             except CollaError as error:
-                log.warning("data were not handed over around a sleep: %s", error)
+                log.warning("volume handover at sleep or wake-up failed: %s", error)
             await lock.aclose()
             if WOKE in line:
                 await lock.enter_async_context(_running(LOCK))
-    log.info("logind cannot be heard: data are not handed over before this computer sleeps")
+    log.info("cannot receive logind signals, so volumes are not handed over before sleep")
 
 
 @contextlib.asynccontextmanager

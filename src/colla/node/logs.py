@@ -1,6 +1,6 @@
-"""What a node tells people: its log (a file in the group's folder that turns over, and stderr for who watches), and notices.
+"""The node's log (a rotating file in the group directory, plus stderr) and its node events.
 
-A notice goes to the log, and to whoever follows it through the API (the demo, `colla node events`).
+A node event is written to the log and sent to API subscribers such as `colla node events`.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ LOG_BYTES_MAX = 2_000_000
 LOG_FILES_OLD = 2
 REPEATED_EVERY_S = 1.0
 NOTICES_KEPT = 512
-"""Notices kept for those who begin to follow later."""
+"""How many events are kept for subscribers that connect later."""
 ALARMING = ("database_corrupt", "listener_failed", "founding_file_repaired", "gateway_moved")
 FOLLOWER_NOTICES_MAX = 256
-"""A follower that is slower than this many notices loses the oldest ones."""
+"""A subscriber that falls behind by more than this many events loses the oldest ones."""
 
 
 class OnceInAWhile(logging.Filter):
-    """A loop that can accept no connection says so all the time: once in `REPEATED_EVERY_S` is enough. All else is told."""
+    """A log filter that limits asyncio's repeated `socket.accept()` errors to one per second."""
 
     def __init__(self) -> None:
         super().__init__()
         self._told_s = float("-inf")
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether it is to be logged."""
+        """Return whether the record should be logged."""
         if not record.getMessage().startswith("socket.accept()"):
             return True
         if record.created - self._told_s < REPEATED_EVERY_S:
@@ -51,15 +51,15 @@ class OnceInAWhile(logging.Filter):
 
 
 class LogFormatter(logging.Formatter):
-    """One readable line per event. What others wrote cannot reach the terminal as control characters."""
+    """A log formatter that removes control characters, so that remote text cannot control a terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """As `logging.Formatter`; line breaks stay."""
+        """Format the record and remove all control characters except line breaks."""
         return "\n".join(clean(line) for line in super().format(record).split("\n"))
 
 
 def log_to(folder: Path, *, quiet: bool, level: int = logging.INFO) -> None:
-    """Send the log of colla to the folder's log file, and to stderr unless `quiet`."""
+    """Send log output to the log file in the group directory, and also to stderr unless `quiet`."""
     formatter = LogFormatter("%(asctime)s %(levelname)-7s %(message)s", "%Y-%m-%d %H:%M:%S")
     handlers: list[logging.Handler] = [
         logging.handlers.RotatingFileHandler(
@@ -68,12 +68,12 @@ def log_to(folder: Path, *, quiet: bool, level: int = logging.INFO) -> None:
     ]
     if not quiet:
         handlers.append(logging.StreamHandler(sys.stderr))
-    # A log that cannot be written, on a full disk, is lost; a traceback for each of its lines helps nobody.
+    # On a full disk, drop log lines silently instead of printing a traceback for each.
     logging.raiseExceptions = False
     root = logging.getLogger()
     root.setLevel(logging.WARNING)
     logging.getLogger("colla").setLevel(level)
-    logging.getLogger("zeroconf").setLevel(logging.ERROR)  # It warns of every interface that is down.
+    logging.getLogger("zeroconf").setLevel(logging.ERROR)  # It warns about every down interface.
     logging.getLogger("asyncio").addFilter(OnceInAWhile())
     for handler in handlers:
         handler.setFormatter(formatter)
@@ -81,7 +81,7 @@ def log_to(folder: Path, *, quiet: bool, level: int = logging.INFO) -> None:
 
 
 class Notices:
-    """Keeps the newest notices and hands new ones to followers."""
+    """Keeps the most recent node events and broadcasts new ones to subscribers."""
 
     def __init__(self) -> None:
         self._kept: deque[NoticeReport] = deque(maxlen=NOTICES_KEPT)
@@ -89,7 +89,7 @@ class Notices:
         self._news = asyncio.Event()
 
     def tell(self, notice: Notice, node_name: str = "") -> None:
-        """Take a notice of the agents."""
+        """Convert a notice from the core into a timestamped node event and add it."""
         self.add(
             NoticeReport(
                 time.time(),
@@ -101,7 +101,7 @@ class Notices:
         )
 
     def add(self, report: NoticeReport) -> None:
-        """Log and hand out one notice."""
+        """Log an event, keep it, and send it to all subscribers."""
         log.info("%s: %s", report.kind, report.text)
         self._kept.append(report)
         self._news.set()
@@ -112,15 +112,15 @@ class Notices:
             queue.put_nowait(report)
 
     def alarms(self) -> list[str]:
-        """What was told since the start that its owner should know of, even when looking much later."""
+        """Return the texts of the kept events that are serious enough to show in `colla status`."""
         return [report.text for report in self._kept if report.kind in ALARMING]
 
     def kept(self) -> list[NoticeReport]:
-        """The newest ones, in order."""
+        """Return the most recent events, oldest first."""
         return list(self._kept)
 
     async def follow(self) -> AsyncIterator[NoticeReport]:
-        """The kept notices, then new ones until `close`."""
+        """Yield the recent events, then new events until `close` is called."""
         queue: asyncio.Queue[NoticeReport | None] = asyncio.Queue(FOLLOWER_NOTICES_MAX)
         self._followers[queue] = None
         try:
@@ -132,12 +132,12 @@ class Notices:
             self._followers.pop(queue, None)
 
     async def news(self, wait_s: float) -> None:
-        """Return when something is told, or after `wait_s`."""
+        """Wait until the next event is added, or for at most `wait_s` seconds."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._news.wait(), wait_s)
 
     def close(self) -> None:
-        """End all followers."""
+        """End the streams of all subscribers."""
         for queue in self._followers:
             if queue.full():
                 queue.get_nowait()

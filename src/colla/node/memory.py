@@ -1,7 +1,7 @@
-"""Giving memory back: glibc keeps what was freed in the arenas of threads that come and go (storage, links).
+"""Returning freed memory to the OS, which glibc otherwise keeps in per-thread malloc arenas.
 
-Measured on a node that had just joined a group: 8 MB less resident memory after each trim. Elsewhere than on glibc
-nothing happens.
+On a node that had just joined a group, each trim reduced resident memory by 8 MB. Without glibc, the malloc
+calls are skipped.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ import ctypes
 import gc
 
 ARENA_MAX_PARAMETER = -8
-"""M_ARENA_MAX of glibc's mallopt."""
+"""The value of `M_ARENA_MAX` for glibc's `mallopt`."""
 ARENAS = 2
 FIRST_TRIM_S = 5.0
 TRIM_INTERVAL_S = 120.0
 
 
 def limit_arenas() -> None:
-    """Let all threads share two arenas. To be called before threads start."""
+    """Limit glibc to two malloc arenas. Call this before any thread starts."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(ARENA_MAX_PARAMETER, ARENAS)
 
 
 async def keep_trimming() -> None:
-    """Give freed memory back soon after the start, then now and then. Never returns."""
+    """Return freed memory to the OS shortly after startup and then periodically. Runs until canceled."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    # Everything imported lives as long as the process: the collector need not look at it again and again.
+    # Imported objects live as long as the process, so exclude them from garbage collection.
     gc.collect()
     gc.freeze()
     pause_s = FIRST_TRIM_S

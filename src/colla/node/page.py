@@ -1,14 +1,18 @@
-"""The group's page: what a member is answered who asks at the own door for this computer itself (`colla dashboard`).
+"""The HTTP server of the web dashboard (`colla dashboard`), which runs behind the local gateway.
 
-Static files, and below `/api/` those routes of the local API that the page needs. That it is the member who asks, and no page of
-another service, was seen to by the gateway. Invariants:
+It serves static files and, below `/api/`, the local API routes that the dashboard needs. The gateway has
+already verified that the request comes from the member and not from another service's page.
 
-- What the page cannot do nobody can do through it: `ASKED`, `DROPPED` and `SHELF` name all routes there are. None takes a path of this computer or a command.
-- A request to the API needs a header that a page of another origin cannot send without asking first, which it does in vain, and is
-  refused where the browser says that another site had a part in it, be it a link.
-- Files are found by name among those that were there at the start; no path is ever put together from what somebody asks for.
-- What was asked for is done, whether or not the browser waits for the answer.
-- The page loads nothing from elsewhere and runs no script but its own, whatever gets into it.
+Invariants:
+
+- `ALLOWED_ROUTES`, `UPLOADS_PATH` and `APP_CATALOG_PATH` are the only API routes. None accepts a local path
+  or a command.
+- An API request needs a custom header, which another origin cannot send without a CORS preflight, and
+  preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
+  link.
+- Files are looked up in a table built at startup. No file path is built from a request.
+- A request that changes something completes even if the browser disconnects.
+- The Content Security Policy allows only the dashboard's own scripts and resources.
 """
 
 from __future__ import annotations
@@ -35,9 +39,9 @@ if TYPE_CHECKING:
 FILES: Final = Path(colla.__file__).parent / "page"
 API: Final = "/api/"
 DROPPED: Final = "uploads"
-"""`PUT /api/uploads/ID/PATH` brings one file, `POST /api/uploads/ID` deploys what came."""
+"""`PUT /api/uploads/ID/PATH` uploads one file, and `POST /api/uploads/ID` deploys the upload."""
 SHELF: Final = "app-catalog"
-"""Below it: the apps of the shelf, and installing them (`node/app_installer.py`)."""
+"""The path prefix for listing and installing catalog apps (see `app_installer.py`)."""
 ASKING_HEADER: Final = "X-Colla-Dashboard"
 TYPES: Final = {
     ".html": "text/html",
@@ -91,7 +95,7 @@ ASKED: Final = frozenset(
         "POST leave",
     }
 )
-"""What the page may ask of the node, as routes of the local API."""
+"""The routes of the local API that the dashboard may call."""
 
 
 def _json(value: object) -> web.Response:
@@ -99,7 +103,7 @@ def _json(value: object) -> web.Response:
 
 
 class Page:
-    """Answers for one node."""
+    """Serves the dashboard's static files and API for one node."""
 
     def __init__(self, routes: Sequence[Route[Any, Any]], node: NodeParts) -> None:
         self._node = node
@@ -116,7 +120,7 @@ class Page:
         self._under_way: dict[asyncio.Task[web.StreamResponse], None] = {}
 
     async def answer(self, request: web.BaseRequest, target: str) -> web.StreamResponse:
-        """Answer the member. `target` is what is asked for, with its query."""
+        """Respond to an authenticated request. `target` is the request path with its query string."""
         path = target.partition("?")[0]
         if path.startswith(API):
             return await answered(request, self._ask(request, path.removeprefix(API)))
@@ -134,7 +138,7 @@ class Page:
     async def _ask(self, request: web.BaseRequest, path: str) -> web.StreamResponse:
         asked_by = request.headers.get("Sec-Fetch-Site", "same-origin")
         if ASKING_HEADER not in request.headers or asked_by != "same-origin":
-            raise CollaError("not_allowed", "Only the page itself may ask this.")
+            raise CollaError("not_allowed", "Only the dashboard itself may call this API.")
         parts = [unquote(part) for part in path.split("/")]
         if parts[0] == DROPPED and len(parts) > 2 and request.method == "PUT":
             return _json(await self._dropping().take(parts[1], parts[2:], request.content.iter_any()))
@@ -148,7 +152,7 @@ class Page:
 
     def _dropping(self) -> Dropped:
         if self._dropped is None:
-            # Recognising what somebody deploys takes libraries that most nodes never need.
+            # Imported lazily because deployment needs libraries that most nodes never use.
             from colla.node.dropped_files import Dropped
 
             self._dropped = Dropped(self._node)
@@ -168,10 +172,10 @@ class Page:
             pairs = list(zip(names, parts, strict=True))
             if all(name == part or (name.startswith("{") and part) for name, part in pairs):
                 return route, {name.strip("{}"): part for name, part in pairs if name.startswith("{")}
-        raise CollaError("not_found", "The page cannot ask for this.")
+        raise CollaError("not_found", "The dashboard API has no such route.")
 
     async def _carried_out(self, work: Coroutine[Any, Any, web.StreamResponse]) -> web.StreamResponse:
-        """Who closes the browser has asked nevertheless."""
+        """Run `work` to completion even if the browser disconnects and the request is canceled."""
         task = asyncio.create_task(work)
         self._under_way[task] = None
         task.add_done_callback(partial(self._under_way.pop))

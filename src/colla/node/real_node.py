@@ -1,8 +1,8 @@
-"""A real node: joins agents, runner, links, disk, environments, doors and API to one process.
+"""The node daemon, which wires the core, storage, network, environments, gateway and API together.
 
-Owns their order of life: the disk first, then links, agents, environments, gateway and API; the other way round at
-the end. What concerns several of them is here too: what the owner decides, and what is to be done now and then.
-`run_node` is what `colla up` runs.
+This module owns the startup order: storage, links, core, environments, gateway, API. Shutdown runs in reverse
+order. It also holds the operations that span several components, such as changing the contribution, and the
+periodic tasks. `colla up` runs `run_node`.
 """
 
 from __future__ import annotations
@@ -83,14 +83,14 @@ log = logging.getLogger(__name__)
 DATABASE = "group.db"
 SEATS = "seats"
 OWN_OBJECTS_BYTES = 32 * 1024**3
-"""What a member's own puts may take beside what the owner gives to the group."""
+"""Disk space for the member's own objects, in addition to the space contributed to the group."""
 ADDRESS_CHECK_S = 5.0
 DISCOVERY_CHECK_S = 30.0
 CONTACT_S = 10.0
 ROOM_CHECK_S = 2.0
 NAMES_LOOK_S = 0.5
 NAMES_WAIT_S = 60.0
-"""By then a computer that started has heard of all members."""
+"""The time after which a started node can be expected to know all members."""
 RESEAL_EVERY_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
 LEAVE_WAIT_S = 30.0
@@ -98,7 +98,7 @@ DEPART_WAIT_S = 10.0
 
 
 class Node:
-    """One node of this computer. Make it with `Node.open`."""
+    """A running node of one group, with all of its components. Create it with `NodeDaemon.open`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -121,7 +121,11 @@ class Node:
 
     @classmethod
     async def open(cls, folder: Path) -> Node:
-        """Read the folder, open the disk, bind the ports. Raises `CollaError` that says what to do."""
+        """Load the group directory, open the storage and bind the node's UDP port.
+
+        Raises:
+            CollaError: If the settings, keys or database cannot be read, or the port cannot be bound.
+        """
         node = cls(folder)
         async with contextlib.AsyncExitStack() as stack:
             await node._open_disk(stack)
@@ -206,10 +210,10 @@ class Node:
         return Data(self.folder / SEATS, around, self.asking.ask)
 
     def _open_doors(self, stack: contextlib.AsyncExitStack) -> None:
-        """Everything through which people and programs reach the node, and it the group."""
+        """Create the servers and clients through which users and workloads reach the node and the group."""
 
         def core() -> Core:
-            return self.core  # Agents that start again are new ones.
+            return self.core  # A restart replaces the core, so look it up on each use.
 
         links, replicas, asking = self.links, self.replicas, self.asking
         self.files = Files(core, self.objects, self.fetches, self.scrubber, asking, self.runner.post)
@@ -270,13 +274,16 @@ class Node:
         self.notices.tell(Notice("agents_restarted", str(why)))
 
     def _restart_core(self) -> Core:
-        """Until now the views of the old agents stood: what runs here was found, though nothing could change.
+        """Create a new core from the state on disk. It is read-only if the disk is full.
 
-        On a full disk the new ones only read. Raises `CollaError` while it fails otherwise.
+        Until this call, the old core's views stay readable, so running services remain reachable.
+
+        Raises:
+            CollaError: If the disk fails for another reason.
         """
         disk_full = not has_room(self.folder)
-        # The new agents know of no link that is open: whoever was linked greets them anew.
-        self.links.close_all("the node starts again")
+        # The new core does not know the open links. Closing them makes the peers repeat their handshake.
+        self.links.close_all("the node is restarting")
         self.core = self._make_core(disk_full=disk_full, start_before=self.core.outbox.start_number)
         if disk_full:
             self.notices.tell(Notice("disk_full", f"{DISK_FULL.text} {DISK_FULL.hint}"))
@@ -284,10 +291,10 @@ class Node:
         self.runner.post(self._whereabouts)
         return self.core
 
-    # -- life -----------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Live until `stop_wanted`; then say goodbye and close everything."""
+        """Run until `stop_requested` is set, then notify the group and close all components."""
         spawn, settings = self._chores.spawn, self.settings.now
         gives = settings.contribution
         last: LastSeconds | None = None
@@ -326,16 +333,16 @@ class Node:
             if running.done():
                 running.result()
             last = LastSeconds()
-            log.info("the node stops")
+            log.info("the node is stopping")
             if self.core.keeping.keepers and not self.keep_replicas:
                 await last.wait_for(
-                    "data to be handed over",
+                    "the volume handover",
                     self.asking.ask(HandOverData()),
                     self.core.config.keeping.hand_over_s,
                 )
-            await last.wait_for("requests that are under way", self._close_doors(), last_seconds.DOORS_BY_S)
+            await last.wait_for("in-flight requests", self._close_doors(), last_seconds.DOORS_BY_S)
             await last.wait_for(
-                "the goodbye, and the disk", self._goodbye(running), last_seconds.GOODBYE_BY_S
+                "the shutdown announcement and pending disk writes", self._goodbye(running), last_seconds.GOODBYE_BY_S
             )
         finally:
             await self._close(last or LastSeconds())
@@ -345,41 +352,44 @@ class Node:
         self.notices.close()
         grace_s = last.left_s(last_seconds.REPLICAS_BY_S)
         await last.wait_for(
-            f"what runs here to end ({', '.join(self.replicas.kinds())})",
+            f"replicas to stop ({', '.join(self.replicas.kinds())})",
             self.replicas.close(keep_replicas=self.keep_replicas, grace_s=grace_s),
             last_seconds.ENVIRONMENTS_BY_S,
         )
-        await last.wait_for("transfers to break off", self._chores.settle(), last_seconds.ENVIRONMENTS_BY_S)
-        await last.wait_for("links and files to close", self._stack.aclose(), last_seconds.FILES_BY_S)
+        await last.wait_for("transfers to abort", self._chores.settle(), last_seconds.ENVIRONMENTS_BY_S)
+        await last.wait_for("connections and files to close", self._stack.aclose(), last_seconds.FILES_BY_S)
 
     async def _close_doors(self) -> None:
-        # Followers wait for ever: closing the API waits for them in vain, while the group is told of nothing.
+        # End the event streams first. Closing the API would otherwise wait for them and delay the goodbye to
+        # the group.
         self.notices.close()
         self.asking.refuse_all(
-            CollaError("not_running", "This computer's node stops.", "Start it with `colla up`.")
+            CollaError("not_running", "The node is shutting down.", "Start it with `colla up`.")
         )
         await asyncio.gather(self.api.close(), self.gateway.close())
 
     async def _goodbye(self, running: asyncio.Task[None]) -> None:
         self.runner.post(StopRequested())
-        # The agents repeat their goodbye for a moment, in case that a datagram is lost.
+        # The core repeats its goodbye briefly, in case a datagram is lost.
         await asyncio.wait({running}, timeout=Config().goodbye_s)
         self.runner.stop()
         await running
         await self.runner.flush()
 
-    # -- what the owner decides -----------------------------------------------------------------------------
+    # -- operations of the owner ----------------------------------------------------------------------------
 
     async def contribute(self, contribution: Contribution) -> Contributed:
-        """Take the owner's decision: to the settings, the agents and the environments, at once.
+        """Apply a new contribution immediately to the settings, the core and the environments.
 
-        Raises `CollaError` (`bad_contribution`, `bad_gateway`, `port_in_use`, `disk_full`), and then nothing has changed.
+        Raises:
+            CollaError: `bad_contribution`, `bad_gateway`, `port_in_use` or `disk_full`. The stored
+                contribution is then unchanged.
         """
         contribution = self._with_ids(contribution)
         for name in contribution.mere_names:
             if name not in self.settings.now.contribution.mere_names:
-                hint = "`colla member ls` lists them; name others when they have joined."
-                raise CollaError("bad_contribution", f"There is no member called {name!r}.", hint)
+                hint = "Run `colla member ls` to list the members. You can add others after they have joined."
+                raise CollaError("bad_contribution", f"There is no member named {name!r}.", hint)
         check_contribution(contribution)
         self.programs.check_given(contribution)
         await self.gateway.contribute(contribution.gateway)
@@ -395,38 +405,45 @@ class Node:
         return contribution.calling({one.name: one.id.hex() for one in self.core.membership.members()})
 
     async def _settle_names(self) -> None:
-        """Members that the settings call by name (they were edited, or made before joining) become ids, once they are known."""
+        """Replace member names in the settings with ids as soon as those members are known.
+
+        Names occur if the file was edited by hand or was written before the node joined.
+        """
         waited_s = 0.0
         while (gives := self.settings.now.contribution).mere_names:
             try:
                 if self._with_ids(gives) != gives:
                     await self.contribute(gives)
                 elif waited_s >= NAMES_WAIT_S:
-                    hint = "Say anew whom you mean: `colla node contribute --allow-member`, `--deny-member`."
-                    raise CollaError("bad_contribution", "Nobody is called so.", hint)
+                    hint = "Set the members again with `colla node contribute --allow-member` or `--deny-member`."
+                    raise CollaError("bad_contribution", "The group has no such member.", hint)
             except CollaError as error:
-                text = f"The settings name {', '.join(gives.mere_names)}. {error}"
+                text = f"The settings refer to {', '.join(gives.mere_names)}. {error}"
                 self.notices.tell(Notice("member_unknown", text))
                 return
             await asyncio.sleep(NAMES_LOOK_S)
             waited_s += NAMES_LOOK_S if self.core.joined else 0.0
 
     async def leave(self, *, at_once: bool = False, anyway: bool = False) -> None:
-        """Let the replicas move to other computers (for a while, or not), tell the group, then stop.
+        """Drain this node, hand over its volumes, leave the group and request shutdown.
 
-        Raises `CollaError("last_administrator")`, unless it shall be `anyway`.
+        Args:
+            skip_drain: Do not wait for replicas to move to other nodes.
+            force: Leave even if the group loses its last administrator.
+        Raises:
+            CollaError: `last_administrator`, unless `force` is set.
         """
         if self.core.joined:
             self.core.administering.leave(now(), anyway=anyway)
         if not at_once and self.core.setting.others():
-            await LastSeconds().wait_for("what runs here to move to others", self._drain(), LEAVE_WAIT_S)
+            await LastSeconds().wait_for("replicas to move to other nodes", self._drain(), LEAVE_WAIT_S)
         if self.core.keeping.keepers:
-            # Once it has left, nothing counts that it says.
-            await LastSeconds().wait_for("data to be handed over", self._hand_over(True), LEAVE_WAIT_S)
+            # Hand over first, because the group ignores a node that has left.
+            await LastSeconds().wait_for("the volume handover", self._hand_over(True), LEAVE_WAIT_S)
         if self.core.joined:
-            # The owner leaves in any case; others then see a computer that is down, and may retire it.
+            # The node leaves even if this fails. The others then see an offline node and can remove it.
             await LastSeconds().wait_for(
-                "the group to be told", self.asking.ask(Depart(anyway)), DEPART_WAIT_S
+                "the group to be notified", self.asking.ask(Depart(anyway)), DEPART_WAIT_S
             )
         self.stop_wanted.set()
 
@@ -437,10 +454,13 @@ class Node:
         await self.asking.ask(Contribute(msgspec.structs.replace(self.core.contribution, draining=True)))
         await self.replicas.emptied(LEAVE_WAIT_S)
 
-    # -- what is to be done now and then --------------------------------------------------------------------
+    # -- periodic tasks -------------------------------------------------------------------------------------
 
     def _on_call(self, kind: str) -> bool:
-        """Whether a service of this kind runs only once: after a death people would wait for its environment to start here."""
+        """Return whether an active single-replica service uses this environment kind.
+
+        Such an environment stays running, because its startup would lengthen a failover.
+        """
         services = self.core.catalogue.services()
         return any(
             one.active and one.replicas == 1 and one.specification.environment == kind for one in services
@@ -453,30 +473,30 @@ class Node:
             if whereabouts != self._whereabouts:
                 self._whereabouts = whereabouts
                 self.runner.post(whereabouts)
-            # What links learn is told at once; interfaces that come and go tell nobody.
+            # The links report their own changes immediately, but network interfaces must be polled.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ADDRESS_CHECK_S):
                     await self._whereabouts_changed.wait()
 
     async def _watch_room(self) -> None:
-        """Agents that only read give way to others when the disk has room again."""
+        """Restart a read-only core when the disk has free space again."""
         while True:
             await asyncio.sleep(ROOM_CHECK_S)
             reading = self.core
             try:
                 room = reading.own.disk_full and await asyncio.to_thread(has_room, self.folder)
             except CollaError as error:
-                log.warning("looking for room: %s", error)
+                log.warning("checking free disk space failed: %s", error)
                 continue
             if room and self.core is reading and not self.runner.resting:
-                text = "This computer's disk has room again; its agents start anew."
+                text = "This node's disk has free space again, so its agents are restarting."
                 self.notices.tell(Notice("disk_space_recovered", text))
                 self.asking.refuse_all(CollaError("not_ready", text, "Try again."))
                 self.data.fence_all()
                 self.runner.begin_again()
 
     async def _meet_contacts(self) -> None:
-        """While no record says that this node belongs, the contacts of its ticket are all that it knows."""
+        """Keep dialing the peers from the join token until this node has joined."""
         peers = self.settings.now.peers
         while peers:
             for peer in peers:
@@ -500,47 +520,54 @@ class Node:
         self.runner.post(PeerFound(node, addresses))
 
     async def _reseal(self) -> None:
-        """Computers of recipients that came later get the keys of what this member sealed for them."""
+        """Periodically share the keys of this member's encrypted objects with their recipients' new nodes."""
         while True:
             await asyncio.sleep(RESEAL_EVERY_S)
-            # Not joined, or not met anybody yet: the next time is soon enough.
+            # This fails before the node has joined or synced. The next round retries.
             with contextlib.suppress(CollaError):
                 await self.files.reseal_for_newcomers()
 
     def _damaged(self, damage: Damage) -> None:
         self.damages.found(damage)
         if not self._opened:
-            # Found while the disk is opened: such objects do not count as held when the agents start.
+            # The corruption was found while opening the store, so the core will not count these objects as
+            # held.
             return
         for object_id in damage.objects:
             self.runner.post(ObjectDamaged(object_id, damage.why))
 
-    # -- what links report (`LinkEvents`) -------------------------------------------------------------------
+    # -- callbacks from the links (`LinkEvents`) ------------------------------------------------------------
 
     def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+        """Notify the core that a link to `peer` has opened."""
         self.runner.post(LinkOpened(peer, addresses))
 
     def link_closed(self, peer: NodeId, reason: str) -> None:
+        """Notify the core that the link to `peer` has closed."""
         self.runner.post(LinkClosed(peer, reason))
 
     def frame_received(self, peer: NodeId, frame: bytes) -> None:
+        """Decode a frame and pass it to the core. A malformed frame closes the link."""
         try:
             message, proof = self.core.codec.open(frame)
         except UnknownMessage as error:
-            log.info("ignoring what %s says, a newer version perhaps: %s", peer.hex()[:10], error)
+            log.info("ignoring an unknown message from %s, which may run a newer version: %s", peer.hex()[:10], error)
         except ValueError as error:
-            log.warning("dropping %s: %s", peer.hex()[:10], error)
+            log.warning("disconnecting %s after a malformed frame: %s", peer.hex()[:10], error)
             self.links.close_link(peer, "malformed frame")
         else:
             self.runner.post(MessageReceived(peer, message, proof))
 
     def dial_slow(self, peer: NodeId) -> None:
+        """Notify the core that dialing `peer` is taking unusually long."""
         self.runner.post(DialSlow(peer))
 
     def addresses_changed(self) -> None:
+        """Trigger an immediate check of this node's addresses."""
         self._whereabouts_changed.set()
 
     def stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+        """Dispatch an incoming stream to the handler for its kind, or abort it if there is none."""
         if kind == OBJECT_STREAM:
             self._chores.spawn(serve_objects(stream, self.objects))
         elif kind == TUNNEL_STREAM:
@@ -558,7 +585,13 @@ class Node:
 
 
 async def run_node(folder: Path) -> int:
-    """Run the node of this folder until SIGTERM or SIGINT; returns the exit code. Raises `CollaError`."""
+    """Run the node of a group directory until it is stopped, and return the exit code.
+
+    SIGTERM, SIGINT and the API stop the node.
+
+    Raises:
+        CollaError: If the node cannot start.
+    """
     limit_arenas()
     raise_open_files()
     node = await Node.open(folder)

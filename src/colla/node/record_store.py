@@ -1,18 +1,20 @@
-"""The record store of a node: `Durable` on SQLite, the only memory of the agents.
+"""Persists the core's state, its records and local entries, in SQLite. The node's keys are stored elsewhere.
 
-Owns one database file and one thread. Writes are queued; the thread commits all that wait as one transaction
-(WAL, `synchronous=FULL`), so that many small `Persist`s share an fsync and none of them is on the loop.
+The store owns one database file and one thread. The thread commits all queued writes as one transaction
+(group commit, with WAL and `synchronous=FULL`), so that small `Persist` effects share an fsync and never
+block the event loop. When writes pause, the WAL is checkpointed, because SQLite does not report corruption in
+a WAL.
 
-Invariants: the outcomes come in the order of the `Persist`s, and are those that carrying them out one by one
-would give; after one failed, all that follow fail too, until `load` is called, because the agents that asked for
-them are started again from what `load` finds. Every row carries a hash of itself. Of a database that is damaged
-anywhere, its log of writes included, the sound rows go into a new one, which the group refills, and it is moved aside
-(`*.corrupt-N`). What says which records are held is not kept: a frontier that claims records which are gone would make
-the node wrong for ever. One process at a time, held by a lock on a file.
-
-When nobody writes for a moment, the log of writes is taken into the database: SQLite notices no damage in a log.
-
-The node's keys live elsewhere.
+Invariants:
+- Outcomes are delivered in the order of the `Persist` effects, and match what executing them one by one would
+  produce.
+- After one write fails, all later writes fail until `load` is called, because the core restarts from what
+  `load` returns.
+- Every row carries its own hash. If the database or its WAL is corrupt, the intact rows are copied to a new
+  database, which the group refills, and the old file is renamed to `*.corrupt-N`.
+- Log frontiers are not salvaged, because a frontier that claims lost records would prevent them from ever
+  being fetched again.
+- A file lock limits the store to one process at a time.
 """
 
 from __future__ import annotations
@@ -48,24 +50,24 @@ from colla.node.durable_files import disk_errors, sync_folder, unless_full
 
 try:
     import fcntl
-except ImportError:  # Windows: SQLite's own exclusive lock has to do, see `_connect`.
+except ImportError:  # On Windows, SQLite's own exclusive lock must suffice. See `_connect`.
     fcntl = None  # type: ignore[assignment]
 
 SCHEMA_VERSION = 1
 PERSISTS_WAITING_MAX = 4096
-"""More than the agents can ask for while a disk works at all; beyond, the disk counts as failed."""
+"""The core never queues this many writes while the disk works. Beyond this, the disk is treated as failed."""
 PERSISTS_PER_COMMIT_MAX = 512
 BYTES_PER_COMMIT_MAX = 4 * 1024 * 1024
 WAL_BYTES_MAX = 16 * 1024 * 1024
-"""The write-ahead log is cut back to this after a checkpoint."""
+"""The write-ahead log is truncated to this size after a checkpoint."""
 IDLE_S = 2.0
-"""When nobody wrote for so long, the log is taken into the database."""
+"""The write-ahead log is checkpointed after this long without writes."""
 CORRUPT_KEPT_MAX = 3
-"""Damaged databases kept for whoever wants to look into them; the oldest go first."""
+"""How many corrupt databases are retained for inspection. The oldest are deleted first."""
 MENDED_SUFFIX = ".mended"
-"""A database of what a damaged one still had, whole, and about to take its place."""
+"""The suffix of a completely salvaged database that is about to replace the corrupt one."""
 FULL = "the disk is full"
-"""Why a persist failed."""
+"""The reason in a `PersistFailed` event when the disk is full."""
 _HASH_BYTES = 16
 _DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
@@ -87,19 +89,23 @@ _Asked: TypeAlias = tuple[Persist, "asyncio.Future[Outcome]", int]
 
 
 class _Damaged(Exception):
-    """The database is not what was written."""
+    """The database failed an integrity check."""
 
 
 class RecordStore:
-    """Made by `RecordStore.open`; `load` first, then `persist`, at last `close`. Use from one loop."""
+    """The SQLite database that persists a node's records and local entries.
+
+    Create it with `RecordStore.open`, call `load` before `persist`, and finish with `close`. Use it from one
+    event loop.
+    """
 
     def __init__(self, path: Path, notify: Callable[[Notice], None], lock: IO[str]) -> None:
-        """Private: use `open`."""
+        """Do not call this directly. Use `open`."""
         self._path = path
         self._notify = notify
         self._lock_file = lock
         self._connection: sqlite3.Connection | None = None
-        # Held by whoever uses the connection: the thread while it commits, `load`.
+        # Held while the connection is in use, by the commit thread or by `load`.
         self._using = threading.Lock()
         self._asked: queue.SimpleQueue[_Asked | None] = queue.SimpleQueue()
         self._waiting = 0
@@ -112,20 +118,26 @@ class RecordStore:
 
     @classmethod
     def open(cls, path: Path, notify: Callable[[Notice], None]) -> RecordStore:
-        """Take the database at `path` for this process; it is created by `load`. Blocking.
+        """Lock the database at `path` for this process and return the store. `load` creates the file.
+        Blocking.
 
-        `notify` is called by `load` when a damaged database was mended. Raises `CollaError`:
-        `already_running`, `disk_full`, `unreadable`, `disk_failed`.
+        Args:
+            notify: Called by `load` after it has repaired a corrupt database.
+
+        Raises:
+            CollaError: `already_running`, `disk_full`, `unreadable` or `disk_failed`.
         """
         store = cls(path, notify, _lock(path))
         store._thread.start()
         return store
 
     def load(self) -> Durable:
-        """Everything that is durable, checked. Blocking; also the way back after a `PersistFailed`.
+        """Read and verify all persisted state, repairing the database if it is corrupt. Blocking.
 
-        Whatever was asked for before and has no outcome yet fails. Raises `CollaError`: `disk_full`,
-        `unreadable`, `disk_failed`, `format_too_new`, `already_running`.
+        Call this again to recover after a `PersistFailed`. Writes that are still queued then fail.
+
+        Raises:
+            CollaError: `disk_full`, `unreadable`, `disk_failed`, `format_too_new` or `already_running`.
         """
         self._generation += 1
         with self._using, _sqlite_errors(self._path):
@@ -140,19 +152,21 @@ class RecordStore:
         return durable
 
     def persist(self, effect: Persist) -> asyncio.Future[Outcome]:
-        """Queue the writes at once; the future gets the outcome when they are on the disk, or cannot be."""
+        """Queue the effect's writes, and return a future that resolves once they are durable or have
+        failed.
+        """
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._closed:
             future.set_result(PersistFailed(effect.id, "the store is closed"))
             return future
         if self._waiting >= PERSISTS_WAITING_MAX:
-            self._failed = self._failed or "too many writes wait for the disk"
+            self._failed = self._failed or "too many writes are waiting for the disk"
         self._waiting += 1
         self._asked.put((effect, future, self._generation))
         return future
 
     async def close(self) -> None:
-        """Commit what is queued, close the database and give the lock back."""
+        """Commit the queued writes, close the database and release the lock."""
         self._closed = True
         self._asked.put(None)
         await asyncio.to_thread(self._thread.join)
@@ -174,7 +188,9 @@ class RecordStore:
                 return
 
     def _next_batch(self) -> tuple[list[_Asked], bool]:
-        """Everything that waits, up to the bounds; waits for the first. Whether nothing comes after it."""
+        """Wait for a write, then return all queued writes up to the limits, and whether the store is
+        closing.
+        """
         batch: list[_Asked] = []
         size = 0
         asked = self._first()
@@ -200,14 +216,14 @@ class RecordStore:
         self._log_grew = False
         with self._using:
             if self._connection is not None:
-                # What cannot be taken in now stays in the log, where the next start finds it.
+                # If the checkpoint fails, the data stays in the WAL, where the next start finds it.
                 with contextlib.suppress(sqlite3.Error):
                     self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def _tell(self, batch: Sequence[_Asked], outcomes: Sequence[Outcome]) -> None:
         for (_, future, _), outcome in zip(batch, outcomes, strict=True):
             self._waiting -= 1
-            if not future.done():  # Whoever waited may have been cancelled.
+            if not future.done():  # The waiter may have been canceled.
                 future.set_result(outcome)
 
     def _commit(self, batch: Sequence[_Asked]) -> list[Outcome]:
@@ -215,11 +231,11 @@ class RecordStore:
         together = [write for effect in current for write in effect.writes]
         if not self._failed and len(current) == len(batch) and not self._try_commit(together):
             return [Persisted(effect.id) for effect in current]
-        # One by one: those before the one that fails are durable, as if each had been alone.
+        # Commit them one by one, so that the writes before the failing one still become durable.
         outcomes: list[Outcome] = []
         for effect, _, generation in batch:
             if generation != self._generation:
-                outcomes.append(PersistFailed(effect.id, "the agents were started again meanwhile"))
+                outcomes.append(PersistFailed(effect.id, "the core was restarted while the write was queued"))
                 continue
             if not self._failed:
                 self._failed = self._try_commit(effect.writes)
@@ -227,7 +243,7 @@ class RecordStore:
         return outcomes
 
     def _try_commit(self, writes: Sequence[Write]) -> str:
-        """Make the writes durable, all or none. Why it failed, or empty."""
+        """Commit the writes atomically. Return the reason for a failure, or "" on success."""
         connection = self._connection
         if connection is None:
             return "the database is not open"
@@ -236,7 +252,7 @@ class RecordStore:
             for write in writes:
                 _execute(connection, write)
             connection.execute("COMMIT")
-        except Exception as error:  # Whatever it was: the writes are not durable, and the outcome says why.
+        except Exception as error:  # Any error means that the writes are not durable. The outcome reports it.
             # A failed COMMIT may have ended the transaction already; then there is nothing to roll back.
             with contextlib.suppress(sqlite3.Error):
                 connection.execute("ROLLBACK")
@@ -257,16 +273,16 @@ class RecordStore:
                 if Log(self._path).lost_writes():
                     # A repair would rewrite a newer database in the old format.
                     check_format_version(self._path, _read_header_version(self._path), SCHEMA_VERSION)
-                    raise _Damaged("its log of writes is damaged")
+                    raise _Damaged("its write-ahead log is corrupt")
         connection = self._connection = _connect(self._path)
         found = connection.execute("PRAGMA user_version").fetchone()[0]
         check_format_version(self._path, found, SCHEMA_VERSION)
-        # Not `quick_check`: it does not compare the indices with the tables, and a wrong index makes duplicates.
+        # `quick_check` does not compare indexes with their tables, and a corrupt index causes duplicate rows.
         faults = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if faults != b"ok":
             raise _Damaged(faults.decode(errors="replace"))
         if found < SCHEMA_VERSION:
-            # Only now: what is there already can be read on a disk that is full.
+            # Write only when necessary, so that an existing database can be read on a full disk.
             _make_tables(connection)
         durable = Durable()
         for row in connection.execute(f"SELECT {_RECORD} FROM records"):
@@ -278,7 +294,7 @@ class RecordStore:
         return durable
 
     def _mend(self, why: str) -> None:
-        """Put what is still sound into a new database, and that in the place of the damaged one, which is kept aside."""
+        """Copy the intact rows to a new database that replaces the corrupt one, which is moved aside."""
         self._disconnect()
         mended = self._path.with_name(self._path.name + MENDED_SUFFIX)
         unfinished = mended.with_name(mended.name + ".unfinished")
@@ -294,23 +310,23 @@ class RecordStore:
             unfinished.replace(mended)
             sync_folder(mended.parent)
         aside = self._replace_by_mended()
-        text = f"The database {self._path} was damaged ({why}) and moved to {aside}."
+        text = f"The database {self._path} was corrupt ({why}) and has been moved to {aside}."
         text += (
-            f" {kept} of its entries could be read and were kept" if kept else " Nothing of it could be read"
+            f" {kept} of its entries were recovered" if kept else " None of its entries could be recovered"
         )
         self._notify(
-            Notice("database_corrupt", f"{text}; what is missing comes from the group's other computers.")
+            Notice("database_corrupt", f"{text}; the missing data will be fetched from the group's other nodes.")
         )
 
     def _replace_by_mended(self) -> str:
-        """Go on where a mended database was about to take its place, if there is one. Where the damaged one went."""
+        """Move a repaired database into place, if one exists. Return the corrupt file's new name, or ""."""
         mended = self._path.with_name(self._path.name + MENDED_SUFFIX)
         if not mended.exists():
             return ""
         number = 1 + max((_number(path) for path in _corrupt_ones(self._path)), default=0)
         aside = self._path.with_name(f"{self._path.name}.corrupt-{number}")
         with disk_errors(self._path):
-            # All of the old one goes first: its log would be taken for that of the new one.
+            # Move all old files first. Otherwise SQLite would apply the old WAL to the new database.
             for suffix in ("", "-wal", "-shm"):
                 with contextlib.suppress(FileNotFoundError):
                     self._path.with_name(self._path.name + suffix).replace(f"{aside}{suffix}")
@@ -324,7 +340,7 @@ class RecordStore:
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
-            # A database that cannot be closed in order is as after a crash: the next start mends it.
+            # A failed close is equivalent to a crash, from which the next start recovers.
             with contextlib.suppress(sqlite3.Error):
                 connection.close()
 
@@ -362,7 +378,7 @@ def _lock(path: Path) -> IO[str]:
 
 def _connect(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(path, timeout=0.0, isolation_level=None, check_same_thread=False)
-    # Text as bytes: damaged text must be found by its hash, not fail to decode.
+    # Read text as bytes, so that corrupt text fails its hash check instead of raising a decoding error.
     connection.text_factory = bytes
     try:
         # Exclusive: a second process gets an error, and no memory is shared through a file.
@@ -411,7 +427,7 @@ def _make_tables(connection: sqlite3.Connection) -> None:
 
 
 def _save(damaged: Path, into: Path) -> int:
-    """Copy the sound rows of a damaged database into a new one; how many. What claims to know which records are held is left out."""
+    """Copy the intact rows of a corrupt database to a new one, except log frontiers. Return their number."""
     with contextlib.closing(_connect(into)) as connection:
         _make_tables(connection)
         connection.execute("BEGIN")
@@ -432,10 +448,13 @@ def _save(damaged: Path, into: Path) -> int:
 
 
 def _checked(row: tuple[object, ...]) -> tuple[bytes, ...]:
-    """The row without its last field, which is the hash of the others. Raises `_Damaged`."""
+    """Verify a row against the hash in its last field and return the other fields.
+
+    Raises `_CorruptDatabaseError`.
+    """
     fields = tuple(field for field in row if isinstance(field, bytes))
     if len(fields) != len(row) or _hash(*fields[:-1]) != fields[-1]:
-        raise _Damaged("an entry is not what was written")
+        raise _Damaged("a row does not match its checksum")
     return fields[:-1]
 
 
@@ -465,7 +484,7 @@ def _code(error: BaseException) -> int:
 
 
 def _is_damage(error: BaseException) -> bool:
-    # A plain error while reading what is always there means that a table is not.
+    # A generic SQLite error during these fixed queries means that a table is missing.
     return isinstance(error, _Damaged) or _code(error) in _DAMAGE
 
 
@@ -487,5 +506,5 @@ def _store_error(path: Path, error: sqlite3.Error) -> CollaError:
 
 def _already_running(path: Path, holder: str) -> CollaError:
     who = f" (process {holder})" if holder.isdecimal() else ""
-    hint = "Use the one that runs, or end it first."
-    return CollaError("already_running", f"Another colla{who} already runs with {path.parent}.", hint)
+    hint = "Use the running node, or stop it first with `colla down`."
+    return CollaError("already_running", f"Another colla node{who} is already using {path.parent}.", hint)

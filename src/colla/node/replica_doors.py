@@ -1,10 +1,11 @@
-"""The doors through which the programs of replicas reach the group: two Unix sockets in a folder that sandboxes show them.
+"""The two Unix sockets through which workloads reach the group. Sandboxes mount their directory.
 
-`group.sock` serves the calls of `environments.group_protocol` (who am I, names, events, where is a service).
-`ways.sock` leads bytes to the services that a service names in `uses`, and to the Internet. Who asks is known by the
-token of one replica, which lives as long as the replica. A service sees its own names only: they lie in the group's
-file space under `.services/ID/`. What a program asks is bounded: its requests and connections at once, its notices
-per minute, every body.
+`group.sock` serves the workload API: identity, key-value storage, events and service lookup. `ways.sock`
+forwards connections to the services listed in `uses` and to the Internet.
+
+A token that lives as long as its replica authenticates each caller. A service sees only its own keys, which
+are stored under `.services/ID/` in the group's object namespace. Concurrent requests, connections, reports
+per minute and body sizes are all bounded.
 """
 
 from __future__ import annotations
@@ -55,16 +56,16 @@ FOLDER: Final = "group"
 GROUP_SOCKET: Final = "group.sock"
 WAYS_SOCKET: Final = "ways.sock"
 REQUESTS_MAX: Final = 32
-"""Requests at the same time, of all replicas of this node."""
+"""Limit on concurrent requests from all replicas of this node."""
 REPORTS_PER_MINUTE_MAX: Final = 30
-"""Notices and log lines of one replica."""
+"""Limit on node events and log lines per replica."""
 NAMES_MAX: Final = 1000
-"""Names in one answer."""
+"""Limit on the keys in one list response."""
 LOCATE_S: Final = 5.0
 CONNECTIONS_MAX: Final = 512
-"""Ways at the same time, of all replicas of this node."""
+"""Limit on concurrent egress connections from all replicas of this node."""
 LINE_S_MAX: Final = 5.0
-"""How long a way may take to say where it leads."""
+"""How long an egress connection may take to send its token and destination."""
 STATUS_OF_CODE: Final = {
     "not_found": 404,
     "not_allowed": 403,
@@ -83,13 +84,17 @@ Answer = Callable[[web.Request, ReplicaId, ServiceId], Awaitable[web.StreamRespo
 
 
 def group_access(run_folder: Path, token: str = "") -> GroupAccess:
-    """What the replica with this token is told of the doors. `run_folder`: where the node keeps what is about replicas."""
+    """Return the socket paths and the token that a replica needs to reach the group.
+
+    Args:
+        run_directory: The node's runtime directory for environments and replicas.
+    """
     folder = folder_for_sockets(run_folder / FOLDER, len(GROUP_SOCKET))
     return GroupAccess(socket=str(folder / GROUP_SOCKET), token=token, ways=str(folder / WAYS_SOCKET))
 
 
 class GroupDoor:
-    """Serves `group.sock`."""
+    """Serves the workload API on `group.sock`."""
 
     def __init__(
         self,
@@ -113,7 +118,7 @@ class GroupDoor:
         self._reports: dict[ReplicaId, deque[float]] = {}
 
     async def open(self) -> None:
-        """Begin to listen."""
+        """Start listening on the socket."""
         application = web.Application(client_max_size=protocol.CONTENT_BYTES_MAX, middlewares=[self._guard])
         for call in protocol.GROUP_CALLS.values():
             path = call.path.replace("{key}", "{key:.+}")
@@ -125,24 +130,24 @@ class GroupDoor:
         await web.SockSite(self._serving, listen_on(socket)).start()
 
     async def close(self) -> None:
-        """Stop listening."""
+        """Stop listening on the socket."""
         serving, self._serving = self._serving, None
         if serving is not None:
             await serving.cleanup()
 
-    # -- the guard ------------------------------------------------------------------------------------------
+    # -- authentication and errors --------------------------------------------------------------------------
 
     def _handler(self, answer: Answer) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         async def handle(request: web.Request) -> web.StreamResponse:
             found = self._replicas.of_token(request.headers.get(protocol.TOKEN_HEADER, ""))
             if found is None:
-                raise CollaError("not_allowed", "The token is missing, or its replica runs here no more.")
+                raise CollaError("not_allowed", "The token is missing or does not belong to a replica running on this node.")
             if self._asking >= REQUESTS_MAX:
-                raise CollaError("busy", "Too many requests at once.", "Try again soon.")
+                raise CollaError("busy", "Too many concurrent requests.", "Try again soon.")
             self._asking += 1
             try:
                 if request.method != "GET" and self._data.keeps(found[1]):
-                    # A name or an event may tell others of what the program has committed.
+                    # Output gate: a key or event could reveal volume writes that are not replicated yet.
                     await request.read()
                     await self._data.confirmed(found[1], found[0])
                 return await answer(request, *found)
@@ -160,13 +165,13 @@ class GroupDoor:
             problem = Problem(code=error.code, message=error.message, hint=error.hint)
             return _json(problem, STATUS_OF_CODE.get(error.code, 400))
         except UNDECODABLE as error:
-            return _json(Problem(code="bad_request", message=f"The request is not right: {error}."), 400)
+            return _json(Problem(code="bad_request", message=f"Invalid request: {error}."), 400)
         except web.HTTPRequestEntityTooLarge:
-            return _json(Problem(code="too_long", message="The body is too long."), 413)
+            return _json(Problem(code="too_long", message="The request body is too large."), 413)
         except web.HTTPException as error:
             return _json(Problem(code="call_unknown", message=error.reason), error.status)
 
-    # -- the calls ------------------------------------------------------------------------------------------
+    # -- handlers, which `open` finds by name ---------------------------------------------------------------
 
     async def _group_self(self, request: web.Request, replica: ReplicaId, service: ServiceId) -> web.Response:
         core = self._core()
@@ -191,7 +196,7 @@ class GroupDoor:
         return _json(Nothing())
 
     async def _group_log(self, request: web.Request, replica: ReplicaId, service: ServiceId) -> web.Response:
-        log.info("%s says: %s", self._name(service), await self._reported(request, replica))
+        log.info("%s logged: %s", self._name(service), await self._reported(request, replica))
         return _json(Nothing())
 
     async def _group_locate(
@@ -200,7 +205,7 @@ class GroupDoor:
         name = request.match_info["name"]
         located = await self._resolver.locate_fresh(name, LOCATE_S)
         if located is None:
-            raise CollaError("not_found", f"There is no service called {name!r}.")
+            raise CollaError("not_found", f"There is no service named {name!r}.")
         replicas = tuple(
             protocol.ServiceReplica(replica=one.replica.hex(), node=one.node_name)
             for one in located.locations
@@ -238,7 +243,8 @@ class GroupDoor:
         if request.headers.get("If-None-Match") == tag["ETag"]:
             return web.Response(status=304, headers=tag)
         pieces = self._files.read(name, version.object)
-        # The first piece before the head: what cannot be had is an error, not a broken answer.
+        # Read the first chunk before sending headers, so that unavailable data yields an error instead of a
+        # truncated body.
         first = await anext(pieces, b"")
         response = web.StreamResponse(headers=tag)
         await response.prepare(request)
@@ -277,7 +283,7 @@ class GroupDoor:
         published: EventPublished = await self._ask(PublishEvent(body.topic, data, service))
         return _json(protocol.Published(event=published.event.hex(), copies=published.copies))
 
-    # -- what they share ------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------
 
     def _name(self, service: ServiceId) -> str:
         core = self._core()
@@ -285,27 +291,30 @@ class GroupDoor:
         return core.shown_name(known) if known is not None else service.hex()[:8]
 
     async def _reported(self, request: web.Request, replica: ReplicaId) -> str:
-        """The text of a report, cleaned; a replica that says too much is refused."""
+        """Return the sanitized text of a report. Raises `busy` if the replica exceeds its rate limit."""
         body = await _body(request, protocol.Report)
         now = time.monotonic()
         for old in [one for one, told in self._reports.items() if now - told[-1] > 60.0]:
             del self._reports[old]
         told = self._reports.setdefault(replica, deque(maxlen=REPORTS_PER_MINUTE_MAX))
         if len(told) == REPORTS_PER_MINUTE_MAX and now - told[0] < 60.0:
-            raise CollaError("busy", f"At most {REPORTS_PER_MINUTE_MAX} reports per minute.", "Say less.")
+            raise CollaError("busy", f"The limit of {REPORTS_PER_MINUTE_MAX} reports per minute is exceeded.", "Send reports less often.")
         told.append(now)
         return clean(body.text[: protocol.TEXT_CHARS_MAX].replace("\n", " "))
 
 
 def _own(service: ServiceId, name: str) -> str:
-    """The path of a service's own name in the group's file space. A program that was broken into must not reach its history."""
+    """Return the object path of a service's key.
+
+    The snapshot prefix is rejected, so that a compromised workload cannot touch its snapshots.
+    """
     if name.startswith(HISTORY_FOLDER):
-        raise CollaError("bad_name", f"Names below {HISTORY_FOLDER} are colla's.", "Choose another name.")
+        raise CollaError("bad_name", f"Keys that start with {HISTORY_FOLDER} are reserved for colla.", "Choose another key.")
     return f"{SERVICES_FOLDER}{service.hex()}/{name}"
 
 
 def _expected(request: web.Request) -> ObjectId | None:
-    """What the client expects the name to lead to (`NOTHING`: nowhere); None when it does not care."""
+    """Return the object that the key must refer to: `NOTHING` if it must be absent, None for any."""
     if request.headers.get("If-None-Match") == "*":
         return NOTHING
     tag = request.headers.get("If-Match")
@@ -313,13 +322,13 @@ def _expected(request: web.Request) -> ObjectId | None:
         return None
     with contextlib.suppress(ValueError):
         return ObjectId(parse_hex(tag.strip('"'), KEY_BYTES, "object id"))
-    raise CollaError("bad_request", "If-Match is the object that the name leads to, in quotes.")
+    raise CollaError("bad_request", "If-Match must be the key's current object id in double quotes.")
 
 
 async def _body(request: web.Request, kind: type[B]) -> B:
     raw = await request.read()
     if len(raw) > BODY_BYTES_MAX:
-        raise CollaError("too_long", "The body is too long.")
+        raise CollaError("too_long", "The request body is too large.")
     return msgspec.json.decode(raw or b"{}", type=kind)
 
 
@@ -328,9 +337,10 @@ def _json(value: Wire, status: int = 200) -> web.Response:
 
 
 class WaysDoor:
-    """Serves `ways.sock`. A program (or the bridge before it) says in one line whose way it is and where it leads; then bytes flow.
+    """Forwards outbound connections of workloads, which arrive on `ways.sock`.
 
-    What the specification does not name, or the owner does not allow now, is refused by closing.
+    The workload or its shim sends one line with its token and the destination, followed by raw bytes. The
+    server closes the connection if the specification or the node's owner does not allow that destination.
     """
 
     def __init__(
@@ -341,18 +351,22 @@ class WaysDoor:
         home: Callable[[], Sequence[str]],
         data: Data,
     ) -> None:
-        """`reach` gives a stream to a replica of the service of that name, or raises `TunnelError`; `home` the addresses and names
-        under which others reach this computer."""
+        """Create the server.
+
+        Args:
+            connect: Opens a stream to a replica of the named service, or raises `TunnelError`.
+            own_hosts: Returns the addresses and host names of this node.
+        """
         self._core = core
         self._replicas = replicas
         self._reach = reach
         self._home = home
         self._data = data
-        self._connections = Connections(self._lead, CONNECTIONS_MAX, "a way of a replica")
+        self._connections = Connections(self._lead, CONNECTIONS_MAX, "an egress connection")
         self._serving: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Begin to listen."""
+        """Start listening on the socket."""
         socket = Path(group_access(self._replicas.folder).ways)
         private_folder(socket.parent)
         limit = max(HEAD_BYTES_MAX, BUFFER_BYTES // 2)
@@ -361,7 +375,7 @@ class WaysDoor:
         )
 
     async def close(self) -> None:
-        """Stop listening and end all connections."""
+        """Stop listening and close all connections."""
         if self._serving is not None:
             self._serving.close()
         await self._connections.close()
@@ -371,7 +385,7 @@ class WaysDoor:
             async with asyncio.timeout(LINE_S_MAX):
                 line = await program.reader.readline()
         except (TimeoutError, ValueError):
-            raise TunnelError("malformed", "it does not say where") from None
+            raise TunnelError("malformed", "the client sent no destination") from None
         token, _, where = line.decode("utf-8", "replace").strip().partition(" ")
         found = self._replicas.of_token(token)
         if found is None or (service := self._core().catalogue.service(found[1])) is None:

@@ -1,11 +1,12 @@
-"""Questions to the computers that run replicas: what those write, what they use, how they failed, commands beside them; and what room is left, which any member may know.
+"""RPCs to the nodes that run a service's replicas: logs, stats, exec, failures and free capacity.
 
-A question travels on a stream of its own to a node that runs a replica of the service, and is answered in lines of
-JSON; the answers of several are merged here. Who may change a service (its owner, an administrator) may ask; commands
-need the leave of the computer's owner, too, and that owner may ask about all that runs there. Back-pressure goes the
-whole way: a reader that is slow slows the streams, and what a replica writes meanwhile is bounded on its computer's
-disk, where the oldest lines go first. Who hangs up ends the answer, and with it the command.
-No command runs before its trace is on this computer's disk.
+Each request uses its own stream and is answered in JSON lines. This module merges the responses of several
+nodes. Any member may query capacity. The other calls are limited to the service's owner and administrators,
+except that a node's owner may query everything on that node. Exec also needs the consent of the node's owner.
+
+Backpressure is end to end: a slow reader slows the streams, while the replica's log stays bounded on its node
+by dropping the oldest lines. A disconnect ends the response and any running command. No command runs before
+its audit entry is on the executing node's disk.
 """
 
 from __future__ import annotations
@@ -33,21 +34,21 @@ QUESTION_STREAM: Final = "question"
 QUESTION_BYTES_MAX: Final = 64 << 10
 LINE_BYTES_MAX: Final = 256 << 10
 LINES_MAX: Final = 1000
-"""Lines of the past that one computer tells."""
+"""Limit on the past log lines that one node returns per replica."""
 ANSWERS_MAX: Final = {"logs": 16, "stats": 16, "exec": 8, "endings": 16, "room": 16}
-"""Questions of others that a node answers at the same time."""
+"""Limit on the concurrent requests from other nodes, per method."""
 ANSWER_S: Final = 5.0
-"""How long a computer has to begin, and to tell its past."""
+"""How long a node may take to start responding and to send its past log lines."""
 BRIEF_S: Final = 2.0
-"""How long a computer has for what it knows by heart."""
+"""The timeout for requests that a node can answer from memory."""
 QUEUE_LINES: Final = 256
-"""Lines that wait for a reader, before the streams wait."""
+"""How many lines are buffered for a reader before backpressure applies."""
 LOOK_AGAIN_S: Final = 2.0
-"""How often a follower looks for replicas that came."""
+"""How often a followed log stream checks for new replicas."""
 
 
 class Question(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is asked of one computer about its replicas of a service."""
+    """A request to one node about its replicas of a service."""
 
     service: ServiceId
     what: Literal["logs", "stats", "exec", "endings", "room"]
@@ -59,7 +60,10 @@ class Question(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Line(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One line of an answer. `live` ends the past of logs that go on; `problem` tells why there is no answer, or no more."""
+    """One JSON line of an RPC response.
+
+    `live` marks the end of the past lines in a followed log. `error` says why the response failed.
+    """
 
     log: LogLineReport | None = None
     stats: ReplicaStatsReport | None = None
@@ -71,7 +75,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReplicaQuestions:
-    """Asks, and answers what others ask."""
+    """The client and server for RPCs about replicas: logs, stats, exec, failures and capacity."""
 
     def __init__(
         self,
@@ -86,7 +90,7 @@ class ReplicaQuestions:
         self._replicas = replicas
         self._answering: Counter[str] = Counter()
 
-    # -- asking ---------------------------------------------------------------------------------------------
+    # -- client ---------------------------------------------------------------------------------------------
 
     async def logs(
         self,
@@ -97,9 +101,11 @@ class ReplicaQuestions:
         unready: Sequence[NodeId] = (),
         failed: Sequence[NodeId] = (),
     ) -> AsyncIterator[LogLineReport]:
-        """The newest lines of all replicas in the order of their times, then with `follow` those to come.
+        """Yield the last `lines` log lines of all replicas in time order, then new ones if `follow`.
 
-        Also of those that start on `unready`, and the last lines of those that have `failed` there.
+        Args:
+            unready: Additional nodes to query, whose replicas are still starting.
+            failed: Nodes to ask for the last output of failed replicas.
         """
         queue: asyncio.Queue[tuple[NodeId, Line | None]] = asyncio.Queue(QUEUE_LINES)
         question = Question(service, "logs", min(lines, LINES_MAX), follow)
@@ -125,7 +131,7 @@ class ReplicaQuestions:
             await asyncio.gather(*asked.values(), return_exceptions=True)
 
     async def endings(self, service: ServiceId, nodes: Sequence[NodeId]) -> dict[NodeId, list[Ending]]:
-        """How its replicas failed on these computers; nothing of those that do not say."""
+        """Return the service's recent replica failures on each node; empty for nodes that do not respond."""
         answers = await asyncio.gather(*(self._briefly(node, Question(service, "endings")) for node in nodes))
         return {
             node: [line.ending for line in lines if line.ending]
@@ -133,7 +139,9 @@ class ReplicaQuestions:
         }
 
     async def room(self, service: ServiceId, node: NodeId) -> Capacity | None:
-        """What a new version of the service would find on that computer; None if it does not say."""
+        """Return the capacity that `node` has for a new version of the service, or None without a
+        response.
+        """
         return next((line.room for line in await self._briefly(node, Question(service, "room"))), None)
 
     async def _briefly(self, node: NodeId, question: Question) -> list[Line]:
@@ -145,7 +153,7 @@ class ReplicaQuestions:
         return lines
 
     async def stats(self, service: ServiceId) -> tuple[ReplicaStatsReport, ...]:
-        """What each replica uses now; those whose computer does not say are left out."""
+        """Return the resource usage of each replica, omitting nodes that do not respond."""
 
         async def one(node: NodeId) -> list[ReplicaStatsReport]:
             with contextlib.suppress(TimeoutError, CollaError):
@@ -160,13 +168,17 @@ class ReplicaQuestions:
     async def run(
         self, service: ServiceId, command: tuple[str, ...], timeout_s: float, where: str, container: str = ""
     ) -> AsyncIterator[ExecOutputReport]:
-        """What the command writes, then its code or the problem, on the computer called `where` (empty: any with a replica).
+        """Run a command in a replica and yield its output, followed by its exit code or an error.
 
-        Raises `CollaError`: `not_running`, and `bad_command` when the question is too long.
+        Args:
+            node_name: The node to run on, or "" for any node that has a replica.
+        Raises:
+            CollaError: `not_running` if there is no such replica, or `bad_command` if the command is empty or
+                too long.
         """
         question = Question(service, "exec", command=command, timeout_s=timeout_s, container=container)
         if not command or len(msgspec.json.encode(question)) >= QUESTION_BYTES_MAX:
-            raise CollaError("bad_command", "The command is missing or too long.", "Put it into a file.")
+            raise CollaError("bad_command", "The command is empty or too long.", "Put a long command into a script file.")
         node = self._choose(service, where)
         ended = False
         try:
@@ -175,20 +187,20 @@ class ReplicaQuestions:
                     ended = line.output.code is not None
                     yield line.output
             if not ended:
-                raise CollaError("unreachable", "It stopped answering.")
+                raise CollaError("unreachable", "The node stopped responding.")
         except CollaError as error:
             yield ExecOutputReport(self._core().node_name(node), problem=str(error))
 
     def _choose(self, service: ServiceId, where: str) -> NodeId:
-        """This computer first."""
+        """Return the named node, or any node with a replica, preferring this node."""
         for node in self._nodes(service):
             if where in ("", self._core().node_name(node)):
                 return node
         what = f"on {where}" if where else "anywhere"
-        raise CollaError("not_running", f"No replica of it runs {what}.", "`colla ps` says where they run.")
+        raise CollaError("not_running", f"No replica of the service is running {what}.", "Run `colla ps` to see where its replicas run.")
 
     def _nodes(self, service: ServiceId) -> list[NodeId]:
-        """Where replicas of it run, this computer first."""
+        """Return the nodes that run replicas of the service, this node first."""
         core = self._core()
         me = core.identity.node
         others = [location.node for location in core.user.locations(service) if location.node != me]
@@ -220,7 +232,7 @@ class ReplicaQuestions:
     async def _past(
         self, asked: dict[NodeId, asyncio.Task[None]], queue: asyncio.Queue[tuple[NodeId, Line | None]]
     ) -> list[LogLineReport]:
-        """What is told until each is live or has ended, or takes too long."""
+        """Collect past log lines until every node has sent its backlog or the timeout expires."""
         past: list[LogLineReport] = []
         waited = dict.fromkeys(asked)
         with contextlib.suppress(TimeoutError):
@@ -236,7 +248,11 @@ class ReplicaQuestions:
         return past
 
     async def _answer_of(self, node: NodeId, question: Question) -> AsyncIterator[Line]:
-        """The lines of one computer, this one or another. Raises `CollaError`: `unreachable`, or why it does not answer."""
+        """Send a request to a local or remote node and yield its response frames.
+
+        Raises:
+            CollaError: `unreachable`, or the reason why the node rejected the request.
+        """
         if node == self._core().identity.node:
             async for line in self._answer(node, question):
                 yield line
@@ -245,8 +261,8 @@ class ReplicaQuestions:
             async with asyncio.timeout(ANSWER_S):
                 stream = await self._links.open_stream(node, QUESTION_STREAM)
         except (LinkError, TimeoutError) as error:
-            why = str(error) or "no answer in time"
-            raise CollaError("unreachable", f"It does not answer: {why}.") from None
+            why = str(error) or "timed out"
+            raise CollaError("unreachable", f"The node is not responding: {why}.") from None
         try:
             await stream.write(msgspec.json.encode(question) + b"\n")
             async for raw in _lines(stream, LINE_BYTES_MAX):
@@ -255,24 +271,24 @@ class ReplicaQuestions:
                     raise CollaError("not_allowed", line.problem)
                 yield line
         except (LinkError, ValueError, *UNDECODABLE) as error:
-            raise CollaError("unreachable", f"It stopped answering: {error}.") from None
+            raise CollaError("unreachable", f"The node stopped responding: {error}.") from None
         finally:
             await stream.abort()
 
-    # -- answering ------------------------------------------------------------------------------------------
+    # -- server ---------------------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Answer one question of a peer, for as long as it listens."""
+        """Read one request from a peer's stream and respond until done or until the peer disconnects."""
         try:
             async with asyncio.timeout(ANSWER_S):
                 raw = await anext(_lines(stream, QUESTION_BYTES_MAX), b"")
             question = msgspec.json.decode(raw, type=Question)
         except (LinkError, TimeoutError, ValueError, *UNDECODABLE):
-            await stream.abort()  # It asked nothing that can be answered.
+            await stream.abort()  # The request was missing or malformed.
             return
         self._answering[question.what] += 1
         telling = asyncio.ensure_future(self._tell(stream, peer, question))
-        # Nothing more is said by who asks: the end of that direction, or of the link, means that nobody listens.
+        # The client sends nothing more, so this read completes only when it disconnects.
         hearing = asyncio.ensure_future(stream.read(1))
         try:
             await asyncio.wait({telling, hearing}, return_when=asyncio.FIRST_COMPLETED)
@@ -295,7 +311,7 @@ class ReplicaQuestions:
             except CollaError as error:
                 await stream.write(msgspec.json.encode(Line(problem=str(error))) + b"\n")
             await stream.finish()
-            # Until the peer has it all and hangs up.
+            # Wait for the peer to read everything and disconnect, which cancels this task.
             await asyncio.sleep(ANSWER_S)
 
     def _refusal(self, peer: NodeId, question: Question) -> str:
@@ -306,19 +322,19 @@ class ReplicaQuestions:
         )
         if not owns and (question.what != "room" or member is None):
             if executes:
-                return "Only the service's owner and administrators run commands beside its replicas."
+                return "Only the service's owner and administrators may run commands in its replicas."
             return (
-                "Only the service's owner and administrators see what its replicas write and use elsewhere."
+                "Only the service's owner and administrators may read its logs and stats from other nodes."
             )
         if executes and not core.contribution.lets_exec:
-            return "The owner of this computer does not let others run commands beside replicas."
+            return "The owner of this node does not allow others to run commands in replicas."
         if self._answering[question.what] > ANSWERS_MAX[question.what]:
-            what = "runs too many commands" if executes else "answers too many questions"
-            return f"This computer {what} at once."
+            what = "is running too many commands" if executes else "is handling too many requests"
+            return f"This node {what} at once."
         return ""
 
     async def _answer(self, asker: NodeId, question: Question) -> AsyncIterator[Line]:
-        """About the replicas of this computer. Raises `CollaError`."""
+        """Yield the response frames for this node's replicas. Raises `CollaError` on failure."""
         core = self._core()
         name = core.node_name(core.identity.node)
         if question.what == "room":
@@ -331,9 +347,9 @@ class ReplicaQuestions:
         found = self._replicas.of(question.service)
         able = [(replica, client) for replica, client in found if question.what in client.info.capabilities]
         if question.what == "exec" and not found:
-            raise CollaError("not_running", "No replica of it runs here any more.")
+            raise CollaError("not_running", "The service no longer has a replica on this node.")
         if question.what == "exec" and not able:
-            raise CollaError("not_supported", "Its environment runs no commands beside replicas.")
+            raise CollaError("not_supported", "The service's execution environment does not support exec.")
         for replica, client in able:
             match question.what:
                 case "exec":
@@ -368,7 +384,7 @@ def _log(name: str, replica: ReplicaId, line: LogLine) -> Line:
 
 
 async def _lines(stream: LinkStream, bytes_max: int) -> AsyncIterator[bytes]:
-    """The lines of a stream. Raises `ValueError` when one is longer than `bytes_max`, `LinkError`."""
+    """Yield the lines of a stream. Raises `ValueError` if one exceeds `bytes_max`, or `LinkError`."""
     rest = b""
     while data := await stream.read(64 << 10):
         *whole, rest = (rest + data).split(b"\n")

@@ -1,8 +1,9 @@
-"""The replicas that this node's environments run: performs launching, stopping and surveying.
+"""The manager of this node's replicas: it launches, stops and lists them through the environments.
 
-Owns the environment clients. Whose replica it is that an environment runs is told by the labels that it was started with, so that nothing
-about it has to be remembered here across restarts. Artifacts are materialised once per object and kind, and shared by replicas; one goes
-when no replica uses it, once the environment has told what it runs.
+This module owns the environment clients. Each replica carries labels that identify its service, so no state
+has to survive a restart of the node. An artifact (an object's files on disk) is materialized once per object
+and environment kind, and is shared by replicas. It is removed when no replica uses it, but only after the
+environment has reported what it runs.
 """
 
 from __future__ import annotations
@@ -51,26 +52,26 @@ log = logging.getLogger(__name__)
 
 REATTACH_FIRST_S = 0.5
 REATTACH_MAX_S = 30.0
-"""Pauses between attempts to bring an environment program back."""
+"""The bounds of the exponential backoff for restarting an environment."""
 REST_AFTER_S = 30.0
-"""A program of our own that ran nothing at two looks so far apart gives its memory back."""
+"""A built-in environment that is idle at two checks this far apart is stopped to free memory."""
 AHEAD_S, AHEAD_BYTES_MIN, AHEAD_KINDS = 3.0, 256 << 10, ("process",)
-"""How often it is seen what to prepare ahead; what is smaller, or of another kind, is prepared when it starts."""
+"""The prefetch interval and criteria. Other artifacts are prepared when their replica starts."""
 ANSWER_WAIT_S = 0.7
-"""How long a node that stops waits for an answer of an environment."""
+"""How long the node waits for an environment's response during shutdown."""
 DAMAGED_GRACE_S = 5.0
-"""The time to end for a replica whose files are damaged."""
+"""The grace period for stopping a replica whose files are corrupt."""
 ENDINGS_MAX, ENDING_LINES_MAX, ENDING_LINE_CHARS_MAX = 64, 100, 400
-"""Of so many services the first and the last failure are kept, with so much of what they wrote."""
+"""Limits on the failure history, which keeps the first and last failure of each service."""
 PROGRESS_EVERY_S = 5.0
-"""How often the log is told of a preparation that takes long."""
+"""How often the progress of a slow preparation is logged."""
 
 
 TOKEN_CONTEXT = "colla 2026-12 token of a replica"
 
 
 class Known(msgspec.Struct, frozen=True):
-    """A replica that an environment runs, or is about to. All but `kind` are its labels there."""
+    """A replica that is running or starting. All fields except `kind` are stored as its labels."""
 
     kind: str
     service: ServiceId
@@ -80,12 +81,13 @@ class Known(msgspec.Struct, frozen=True):
 
     @property
     def labels(self) -> dict[str, str]:
+        """The labels that the environment stores with the replica."""
         labels = {"service": self.service.hex(), "version": str(self.version), "object": self.object}
         return labels | {"keeps": "yes"} if self.keeps else labels
 
     @classmethod
     def of(cls, kind: str, labels: dict[str, str]) -> Known | None:
-        """What the labels say; None where they are not ours."""
+        """Parse a replica's labels, or return None if colla did not set them."""
         try:
             service = ServiceId(parse_hex(labels["service"], RANDOM_ID_BYTES, "service id"))
             return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
@@ -94,7 +96,7 @@ class Known(msgspec.Struct, frozen=True):
 
 
 class Ending(msgspec.Struct, frozen=True):
-    """How a replica failed here, `at_s` by this computer's calendar, and the last that it wrote."""
+    """A replica failure on this node, with its last output lines. `at_s` is local Unix time."""
 
     replica: ReplicaId
     version: int
@@ -104,14 +106,14 @@ class Ending(msgspec.Struct, frozen=True):
 
 
 class Progress:
-    """Tells the log how far a preparation is that takes its time."""
+    """Logs the progress of a slow artifact preparation."""
 
     def __init__(self, service: str) -> None:
         self._service = service
         self._told_s = time.monotonic()
 
     def told(self, line: protocol.PrepareProgress) -> None:
-        """One line of progress came."""
+        """Log a progress update. File and byte counts are logged at most every `PROGRESS_EVERY_S`."""
         if line.doing:
             log.info("preparing %s: %s", self._service, line.doing)
         if time.monotonic() - self._told_s > PROGRESS_EVERY_S:
@@ -120,7 +122,7 @@ class Progress:
 
 
 class Replicas:
-    """See the module's docstring."""
+    """Runs this node's replicas in execution environments, and supervises those environments."""
 
     def __init__(
         self,
@@ -134,8 +136,15 @@ class Replicas:
         cpus_given: Callable[[MemberId], float] = lambda member: 0.0,
         data: Data | None = None,
     ) -> None:
-        """`program` is the command of a kind that is not built in; `group` how a replica with this token asks the group; tokens
-        are made with `secret`."""
+        """Create the manager.
+
+        Args:
+            post: Delivers an event to the core.
+            unsandboxed: Returns whether the owner allows replicas to run without a sandbox.
+            command_for_kind: Returns the command of a custom environment, or () for a built-in one.
+            workload_access: Returns the workload API details for a replica's token.
+            secret: The key from which the replicas' tokens are derived.
+        """
         self.folder = folder
         self._artifacts = folder / "artifacts"
         self._store = store
@@ -152,24 +161,24 @@ class Replicas:
         self._known: dict[ReplicaId, Known] = {}
         self._endings: dict[ServiceId, tuple[Ending, ...]] = {}
         self._ahead = ""
-        """The object that is being prepared for no replica; the next survey removes its artifact."""
+        """The object being prefetched. The next survey removes its artifact."""
         self._silent: dict[str, None] = {}
-        """The kinds that have not told yet what they run since this node started."""
+        """The kinds that have not listed their replicas since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
         self._artifact_locks: dict[Path, asyncio.Lock] = {}
         self._attached = asyncio.Event()
         self._news = asyncio.Event()
-        """Set whenever an environment came or went."""
+        """Set whenever an environment is attached or detached."""
         self._empty = asyncio.Event()
 
     async def set_kinds(self, kinds: tuple[str, ...]) -> None:
-        """Attach exactly these kinds of environment; those that are dropped stop their replicas."""
+        """Run exactly these environment kinds. Removing a kind stops its replicas."""
         for kind in [kind for kind in self._keepers if kind not in kinds]:
             await self._end_keeper(kind)
             client = self._clients.pop(kind, None)
             if client is not None:
                 await client.shut_down()
-                # Nothing of them is left, whether or not somebody asks about each.
+                # The environment's replicas are gone, even if the core never asks to stop them.
                 self._silent.pop(kind, None)
                 for replica in [replica for replica, known in self._known.items() if known.kind == kind]:
                     await self._forget(replica)
@@ -182,12 +191,12 @@ class Replicas:
         self.tell_kinds()
 
     async def attached(self, timeout_s: float) -> None:
-        """Wait until every wanted kind was attached or failed once."""
+        """Wait until all environments are attached or one fails to start, for at most `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._attached.wait(), timeout_s)
 
     async def until_attached(self, kind: str, timeout_s: float) -> bool:
-        """Wait until this kind is attached; False when it still is not after `timeout_s`."""
+        """Wait until this environment kind is attached. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while kind not in self._clients:
@@ -196,24 +205,27 @@ class Replicas:
         return kind in self._clients
 
     def runtime_of(self, kind: str) -> Path:
-        """The runtime folder of a kind's program."""
+        """Return the runtime directory of an environment kind."""
         return self.folder / kind
 
     def info(self, kind: str) -> protocol.EnvironmentInfo | None:
-        """What the program of a kind says of itself; None while it is not attached."""
+        """Return an environment's self-description, or None if it is not attached."""
         client = self._clients.get(kind)
         return client.info if client is not None else None
 
     def problem(self, kind: str) -> str:
-        """Why a kind is not attached, as far as that is known."""
+        """Return why an environment failed to start, or "" if no error is known."""
         return self._problems.get(kind, "")
 
     def kinds(self) -> tuple[str, ...]:
-        """The kinds that are attached and healthy now."""
+        """Return the environment kinds that are attached and healthy, sorted."""
         return tuple(sorted(self._clients))
 
     async def close(self, *, keep_replicas: bool, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
-        """Let go of the environments, all at once; their replicas go on when they shall be kept, else have `grace_s` to end."""
+        """Disconnect from all environments in parallel.
+
+        Replicas keep running if `keep_replicas` is set. Otherwise they have `grace_s` seconds to exit.
+        """
         for kind in list(self._keepers):
             await self._end_keeper(kind)
         await asyncio.gather(
@@ -227,11 +239,11 @@ class Replicas:
     # -- effects --------------------------------------------------------------------------------------------
 
     async def launch(self, effect: LaunchReplica) -> Event:
-        """Materialise the object, start the replica."""
+        """Materialize the service's files and start a replica. Return `ReplicaLaunched` or `LaunchFailed`."""
         specification = effect.specification
         client = self._clients.get(specification.environment)
         if client is None:
-            why = f"the environment {specification.environment!r} is not available here"
+            why = f"the environment {specification.environment!r} is not available on this node"
             return LaunchFailed(effect.id, effect.replica, why)
         if why := _lacking(effect, client.info):
             return LaunchFailed(
@@ -265,7 +277,7 @@ class Replicas:
             started = await client.start(spec)
         except CollaError as error:
             log.warning("replica %s of %s: %s", short(effect.replica), specification.name, error)
-            self._note_ending(effect.replica, f"It could not be started: {error}")
+            self._note_ending(effect.replica, f"The replica failed to start: {error}")
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, str(error))
         except OSError as error:
@@ -276,24 +288,28 @@ class Replicas:
         return ReplicaLaunched(effect.id, effect.replica)
 
     def _follow(self, replica: ReplicaId, known: Known) -> None:
-        """Have what it keeps laid and followed. Before anybody can reach it: else its answers would not be held."""
+        """Materialize the replica's volume and start change capture.
+
+        This must happen before the replica is reachable, or its responses would bypass the output gate.
+        """
 
         async def where() -> str:
             if known.kind not in self._clients:
-                raise CollaError("environment_gone", f"The environment {known.kind} is away.")
+                raise CollaError("environment_gone", f"The environment {known.kind} is not running.")
             return await self._clients[known.kind].follow(replica)
 
         if known.keeps and self._data and replica in self._known:
             self._data.attach(known.service, replica, where)
 
     async def stop(self, effect: StopReplica) -> Event:
-        """Stop the replica, wherever it runs, and delete what it left."""
+        """Stop a replica and delete its runtime files. Return `ReplicaStopped` or `StopFailed`."""
         known = self._known.get(effect.replica)
         clients = list(self._clients.values())
         if known is not None:
             if known.kind not in self._clients:
-                # Its environment's program is away; the replica may run on, and is not to be called stopped.
-                why = f"the environment {known.kind!r} is not available here"
+                # The environment is down, but the replica may still be running, so do not report it as
+                # stopped.
+                why = f"the environment {known.kind!r} is not available on this node"
                 return StopFailed(effect.id, effect.replica, why)
             clients = [self._clients[known.kind]]
         self._gone(effect.replica)
@@ -308,7 +324,7 @@ class Replicas:
         return ReplicaStopped(effect.id, effect.replica)
 
     async def survey(self, effect: SurveyReplicas) -> Event:
-        """List all that runs."""
+        """List the replicas in all environments. Return `ReplicasSurveyed` or `SurveyFailed`."""
         found: list[SurveyedReplica] = []
         for kind, client in list(self._clients.items()):
             try:
@@ -320,7 +336,7 @@ class Replicas:
                     await client.delete(status.replica_id)
                     await self._forget(status.replica_id)
                     continue
-                # What nobody started, or was forgotten while the list was made, will be stopped.
+                # An untracked replica is reported without a service, so that the core stops it.
                 known = self._known.get(status.replica_id)
                 service, version = (known.service, known.version) if known else (ServiceId(b""), 0)
                 if known is not None:
@@ -331,7 +347,7 @@ class Replicas:
         return ReplicasSurveyed(effect.id, tuple(found))
 
     async def _learn(self, kind: str, client: EnvironmentClient) -> tuple[protocol.ReplicaStatus, ...]:
-        """Ask what it runs. The first answer since this node started tells of replicas of earlier starts. Raises `CollaError`."""
+        """List an environment's replicas. The first call adopts those from before the node's restart."""
         listed = await client.list()
         if kind in self._silent:
             del self._silent[kind]
@@ -346,26 +362,30 @@ class Replicas:
     # -- access ---------------------------------------------------------------------------------------------
 
     def endpoint_of(self, service: ServiceId, replica: ReplicaId) -> Endpoint:
-        """Where a replica of this node accepts connections. Raises `TunnelError("no_such_replica")`."""
+        """Return the endpoint at which a local replica accepts connections.
+
+        Raises:
+            TunnelError: `no_such_replica` if that replica of the service does not run on this node.
+        """
         known = self._known.get(replica)
         endpoint = self._endpoints.get(replica)
         if known is None or endpoint is None or known.service != service:
-            raise TunnelError("no_such_replica", f"no replica {short(replica)} runs here")
+            raise TunnelError("no_such_replica", f"replica {short(replica)} is not running on this node")
         return endpoint
 
     def of_token(self, token: str) -> tuple[ReplicaId, ServiceId] | None:
-        """The replica whose token this is."""
+        """Return the replica and service that a workload API token belongs to, or None."""
         for replica, known in self._known.items():
             if hmac.compare_digest(self._token(replica).encode(), token.encode("utf-8", "surrogateescape")):
                 return replica, known.service
         return None
 
     def _token(self, replica: ReplicaId) -> str:
-        """What proves to the group's doors that it is this replica who asks: the same in each start of this node."""
+        """Derive a replica's workload API token, which stays the same across restarts of the node."""
         return blake3(self._secret + replica, derive_key_context=TOKEN_CONTEXT).hexdigest()
 
     def of(self, service: ServiceId) -> list[tuple[ReplicaId, EnvironmentClient]]:
-        """The replicas of the service that run here, each with the program that runs it."""
+        """Return the service's local replicas, each with the client of its environment."""
         return [
             (replica, self._clients[known.kind])
             for replica, known in self._known.items()
@@ -373,7 +393,7 @@ class Replicas:
         ]
 
     def endings(self, service: ServiceId) -> tuple[Ending, ...]:
-        """The first and the last failure of the version of the service that failed here last."""
+        """Return the first and last local failure of the service version that failed most recently."""
         return self._endings.get(service, ())
 
     def _note_ending(self, replica: ReplicaId, text: str, written: tuple[str, ...] = ()) -> None:
@@ -388,20 +408,20 @@ class Replicas:
     async def _note_exit(self, replica: ReplicaId, exit_: protocol.Exit) -> None:
         written, client = exit_.last_lines, self._clients.get(self._known[replica].kind)
         if client is not None and len(written) >= protocol.EXIT_LINES_MAX:
-            # The cause often stands above a long trace. If no more is to be had at once, the last lines have to do.
+            # The cause often precedes a long stack trace, so fetch the full log if it is available quickly.
             with contextlib.suppress(CollaError, TimeoutError):
                 async with asyncio.timeout(ANSWER_WAIT_S):
                     written = tuple([line.text async for line in client.logs(replica)]) or written
         self._note_ending(replica, exit_.message or exit_.reason, written)
 
     def count(self, kind: str | None = None) -> int:
-        """How many replicas run here, in all environments or one."""
+        """Return the number of running local replicas, optionally of only one environment kind."""
         if kind is None:
             return len(self._endpoints)
         return sum(one in self._known and self._known[one].kind == kind for one in self._endpoints)
 
     async def emptied(self, timeout_s: float) -> bool:
-        """Wait until no replica runs here any more; False when some still do after `timeout_s`."""
+        """Wait until no replica runs on this node. Return False on timeout."""
         if not self._endpoints:
             return True
         self._empty.clear()
@@ -419,7 +439,11 @@ class Replicas:
     # -- environments ---------------------------------------------------------------------------------------
 
     async def let_rest(self, on_call: Callable[[str], bool] = lambda kind: False) -> None:
-        """For ever: end the built-in programs that run nothing and are not `on_call`; the next replica begins them again."""
+        """Periodically stop idle built-in environments to free memory. Runs until canceled.
+
+        An environment restarts with its next replica. Kinds for which `must_stay_running` is true are kept
+        running.
+        """
 
         def unneeded(kind: str) -> bool:
             return (
@@ -438,18 +462,23 @@ class Replicas:
                     elif kind in idle:
                         await client.rest(partial(unneeded, kind))
                 except CollaError as error:
-                    log.warning("the environment %s could not be laid to rest or woken: %s", kind, error)
+                    log.warning("could not suspend or resume the environment %s: %s", kind, error)
 
     async def prepare_ahead(self, expected: Callable[[], list[SignedSpecification]]) -> None:
-        """For ever: install the packages of what this computer may have to take over. People would else wait for that after a death."""
+        """Install the dependencies of services that may fail over to this node. Runs until canceled.
+
+        Args:
+            expected: Returns the specifications of those services.
+        """
         looks: dict[ObjectId, int] = {}
         while True:
             await asyncio.sleep(AHEAD_S)
             large = (one for one in expected() if one.object_bytes >= AHEAD_BYTES_MIN)
-            # An engine never gives back the room of an image: that is worth it only where data wait for a successor.
+            # A container engine never frees the space of an image, so prefetch images only for stateful
+            # services.
             wanted = {one.object: one for one in large if one.environment in AHEAD_KINDS or one.keeps}
             looks = {object_id: looks.get(object_id, 0) + 1 for object_id in wanted}
-            # Once, and not at first sight: a version that is replaced at once is not worth it.
+            # Prefetch once, on the second sighting, to skip versions that are replaced immediately.
             for one in [wanted[object_id] for object_id, count in looks.items() if count == 2]:
                 if (client := self._clients.get(one.environment)) is None or one not in expected():
                     continue
@@ -457,14 +486,14 @@ class Replicas:
                     self._ahead = one.object.hex()
                     await self._wake(client)
                     await client.prepare(await self._artifact(one), Progress(one.name).told)
-                    log.info("%s is prepared, should it have to run here", one.name)
+                    log.info("prefetched %s in case it has to run on this node", one.name)
                 except (CollaError, OSError) as error:
-                    log.warning("%s could not be prepared ahead: %s", one.name, error)
+                    log.warning("could not prefetch %s: %s", one.name, error)
                 finally:
                     self._ahead = ""
 
     async def _wake(self, client: EnvironmentClient) -> None:
-        """Raises `CollaError` if it holds programs otherwise now than when the owner's rules were applied."""
+        """Resume an idle environment. Raises `CollaError` if its isolation changed since admission."""
         before = client.info
         await client.wake()
         if (before.isolation, before.unbounded) != (client.info.isolation, client.info.unbounded):
@@ -474,7 +503,7 @@ class Replicas:
             )
 
     async def _keep(self, kind: str) -> None:
-        """Attach the environment, hear its events, and bring it back when its program dies."""
+        """Start an environment, process its events, and restart it with backoff when it exits."""
         pause_s = REATTACH_FIRST_S
         while True:
             try:
@@ -485,7 +514,7 @@ class Replicas:
                     program=self._program(kind),
                 )
             except CollaError as error:
-                log.warning("the environment %s does not start: %s", kind, error)
+                log.warning("the environment %s failed to start: %s", kind, error)
                 self._problems[kind] = error.message
                 self._attached.set()
                 await asyncio.sleep(pause_s)
@@ -501,7 +530,7 @@ class Replicas:
                 await self._learn(kind, client)
                 await self._hear(client.events())
             except CollaError as error:
-                log.warning("the environment %s went away: %s", kind, error)
+                log.warning("lost the connection to the environment %s: %s", kind, error)
             finally:
                 self._clients.pop(kind, None)
             self.tell_kinds()
@@ -544,7 +573,7 @@ class Replicas:
             self._clients[kind] = client
 
     def tell_kinds(self) -> None:
-        """Tell the agents which environments are attached, and how they isolate."""
+        """Notify the core of the attached environments and their isolation levels."""
         self._news.set()
         isolation = tuple((kind, self._clients[kind].info.isolation) for kind in self.kinds())
         unbounded = tuple(kind for kind in self.kinds() if self._clients[kind].info.unbounded)
@@ -553,7 +582,10 @@ class Replicas:
     # -- files ----------------------------------------------------------------------------------------------
 
     async def verify(self) -> list[ObjectId]:
-        """Read the artifacts that replicas run from. Replicas of damaged ones end, as if by themselves; returns their objects."""
+        """Verify the artifacts of running replicas and return the ids of the corrupt objects.
+
+        Replicas with a corrupt artifact are stopped and reported as exited, so that they get replaced.
+        """
         using: dict[Path, list[ReplicaId]] = {}
         for replica, known in self._known.items():
             if replica in self._endpoints:
@@ -563,13 +595,13 @@ class Replicas:
             object_id = ObjectId(bytes.fromhex(path.name))
             try:
                 sound = await self._store.verify_materialised(object_id, path)
-                # An artifact goes with its last replica, also while it is read.
+                # An artifact is removed with its last replica, which can happen during verification.
                 if not sound and any(replica in self._endpoints for replica in replicas):
                     damaged.append(object_id)
                     for replica in replicas:
                         await self._end_damaged(replica)
             except CollaError as error:
-                log.warning("verifying %s: %s", path, error)
+                log.warning("could not verify %s: %s", path, error)
         return damaged
 
     async def _end_damaged(self, replica: ReplicaId) -> None:
@@ -577,13 +609,13 @@ class Replicas:
         if isinstance(stopped, StopFailed):
             log.warning("replica %s cannot be stopped: %s", short(replica), stopped.why)
         else:
-            self._post(ReplicaExited(replica, "its files on this disk were damaged"))
+            self._post(ReplicaExited(replica, "its files on this disk were corrupt"))
 
     async def _artifact(self, specification: SignedSpecification) -> Path:
         path = self._artifacts / specification.environment / specification.object.hex()
         async with self._artifact_locks.setdefault(path, asyncio.Lock()):
-            # Whatever else lies there was left by a crash, or changed by a program that runs unsandboxed. Room was found for
-            # the size that the owner signed; a forged object that repeats its chunks would take any.
+            # Replace existing files, which a crash or an unsandboxed program may have altered. Enforce the
+            # signed size, because a forged object could repeat chunks to fill the disk.
             return await self._store.materialise(
                 specification.object,
                 path,
@@ -601,11 +633,11 @@ class Replicas:
             await self._tidy(known.kind)
 
     async def _tidy(self, kind: str) -> None:
-        """Remove the artifacts that no replica of this kind uses."""
+        """Remove the artifacts of this environment kind that no replica uses."""
         folder = self._artifacts / kind
         if kind in self._silent or not folder.exists():
             return
-        # What is being materialised begins with a dot.
+        # Names that start with a dot are still being materialized.
         for path in [path for path in sorted(folder.iterdir()) if not path.name.startswith(".")]:
             async with self._artifact_locks.setdefault(path, asyncio.Lock()):
                 used = any((known.kind, known.object) == (kind, path.name) for known in self._known.values())
@@ -619,16 +651,16 @@ async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> No
         await asyncio.wait_for(client.shut_down(grace_s), grace_s + ANSWER_WAIT_S)
     except TimeoutError:
         killed = await client.kill_if_hung(ANSWER_WAIT_S)
-        fate = "did not answer, and was killed" if killed else "needs longer, and ends by itself"
+        fate = "did not respond and was killed" if killed else "is still stopping and will exit on its own"
         log.warning("%sthe environment %s %s", STOPPING, kind, fate)
 
 
 def _lacking(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> str:
-    """What the service needs and the environment does not claim, as the end of a sentence; empty when nothing."""
+    """Return a phrase that names a capability the service needs but the environment lacks, or ""."""
     if effect.secrets and "secrets" not in info.capabilities:
-        return "takes no secrets"
+        return "does not support secrets"
     if effect.specification.health.command and "check_command" not in info.capabilities:
-        return "runs no commands that check health"
+        return "does not support health check commands"
     return ""
 
 

@@ -1,7 +1,8 @@
-"""How people and programs reach services through this node: what `colla.access` needs of it, and the doors of its gateway.
+"""The adapter between the gateway and the node: service lookup, tunnels and gateway listeners.
 
-`contribute.gateway` is `ADDRESS:PORT`, such as `0.0.0.0:80`; that door serves public services, and in its house who has a pass. The member's own
-is on loopback.
+The member's own gateway listens on loopback. A contributed gateway listens on `ADDRESS:PORT`, such as
+`0.0.0.0:80`. It serves public services to everyone, and other services to LAN clients that have an access
+token.
 """
 
 from __future__ import annotations
@@ -62,13 +63,13 @@ from colla.node.runner import Asking, now
 
 TUNNEL_STREAM = "tunnel"
 UNKNOWN_RTT_S = 0.05
-"""What a node without a measured path counts as when the nearest replica is chosen."""
+"""The round-trip time assumed for a node without a measurement when the nearest replica is chosen."""
 NEARNESS_KEPT_S = 1.0
-"""Asking a link for its paths is too dear to be done for each replica at each request."""
+"""How long a round-trip time is cached. Querying the link for each replica on each request is too slow."""
 
 
 class NodeResolver:
-    """Implements `access.interface.Resolver` over the user agent's knowledge."""
+    """The gateway's `Resolver`, which locates services through the user agent's cache."""
 
     def __init__(self, core: Callable[[], Core], links: Links, asking: Asking) -> None:
         self._core = core
@@ -82,7 +83,10 @@ class NodeResolver:
         return self._located(service) if service is not None else self._at_port(host_name)
 
     def _at_port(self, host_name: str) -> Located | None:
-        """`PORT.SERVICE` is for members alone: beside a public service stand tools that ask for no password."""
+        """Locate `PORT.SERVICE`.
+
+        Extra ports are never public, because they often serve unauthenticated tools.
+        """
         number, _, name = host_name.partition(".")
         if not number.isdigit() or (service := self._find(name)) is None:
             return None
@@ -106,7 +110,7 @@ class NodeResolver:
         return self._located(service)
 
     def _locating(self, service: ServiceId, timeout_s: float) -> asyncio.Future[object]:
-        """One question to the group for all requests that wait for the same service."""
+        """Return the running lookup for a service, or start one. Concurrent requests share it."""
         running = self._questions.get(service)
         if running is None:
             running = asyncio.ensure_future(self._asking.ask(LocateService(service), timeout_s))
@@ -117,7 +121,7 @@ class NodeResolver:
     def _located_now(self, service: ServiceId, done: asyncio.Future[object]) -> None:
         self._questions.pop(service, None)
         if not done.cancelled():
-            done.exception()  # Whoever still waits has it; with nobody left it is no fault.
+            done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         self._core().user.location_failed(service, replica, now())
@@ -125,7 +129,7 @@ class NodeResolver:
             self._data_trouble(known, ask=True)
 
     def _data_trouble(self, service: Service, *, ask: bool) -> str:
-        """Why a service that keeps data does not answer, if its seats have told; with `ask` they are asked."""
+        """Return why a service's volume is unavailable, or "". `refresh` queries the volume replicas."""
         if service.specification.keeps is None or not service.active:
             return ""
         trouble = self._core().inquiry.trouble(service, now(), ask=ask)
@@ -193,7 +197,7 @@ class NodeResolver:
 
 
 class NodeTunnels:
-    """Implements `access.interface.Tunnels`: directly on this node, through the encrypted link elsewhere. And serves them."""
+    """Opens and serves tunnels to replicas: directly on this node, or over the encrypted link."""
 
     def __init__(self, core: Callable[[], Core], links: Links, endpoint_of: EndpointOf, data: Data) -> None:
         self._core = core
@@ -215,7 +219,7 @@ class NodeTunnels:
         return stream
 
     async def serve(self, peer: NodeId, stream: ByteStream) -> None:
-        """Serve a tunnel that came over the link with this peer, until it ends."""
+        """Serve a tunnel that `peer` opened, until it closes."""
         await serve_tunnel(stream, functools.partial(self._receive, peer))
 
     async def _receive(self, peer: NodeId, header: TunnelHeader) -> ByteStream:
@@ -224,7 +228,8 @@ class NodeTunnels:
             raise TunnelError("no_such_replica")
         port = _port_for(service, header)
         raw = service.specification.raw if port is None else port.protocol != "http"
-        # A gateway that is refused tries another replica; a program that speaks HTTP is rather told why, at its first request.
+        # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets the
+        # reason in the response to its first request.
         if raw or not isinstance(header.asks, ForService):
             try:
                 who_asks(self._core(), peer, header)
@@ -238,7 +243,7 @@ class NodeTunnels:
         )
 
     async def _connect(self, header: TunnelHeader, port: Port | None) -> ByteStream:
-        """Every connection to a program is made here, from near and far."""
+        """Connect to a local replica. Every local and remote connection to a workload passes through here."""
         if why := self._data.closed(header.service, header.replica):
             raise TunnelError("endpoint_refused", why)
         return held(
@@ -247,21 +252,28 @@ class NodeTunnels:
 
 
 def held(data: Data, service: ServiceId, replica: ReplicaId, program: ByteStream) -> ByteStream:
-    """That stream to a replica's program; with what it says held back, if it keeps data."""
+    """Wrap a replica's stream so that its output waits until its volume writes are replicated.
+
+    Returns the stream unchanged if the service has no volume.
+    """
     if not data.keeps(service):
         return program
     return Held(program, lambda: data.confirmed(service, replica), lambda: data.closed(service, replica))
 
 
 def _port_for(service: Service, header: TunnelHeader) -> Port | None:
-    """Raises `TunnelError`. What is not HTTP, as the port of a database, is for members even where the service is public."""
+    """Return the requested extra port, or None for the main port.
+
+    Raises `TunnelError` if there is no such port or access is denied. Non-HTTP ports, such as a database's,
+    are for members only, even if the service is public.
+    """
     ports = service.specification.ports
     if header.port is None:
         return None
     if not 0 <= header.port < len(ports):
-        raise TunnelError("endpoint_refused", "it has no such port")
+        raise TunnelError("endpoint_refused", "the service has no such port")
     if ports[header.port].protocol != "http" and not isinstance(header.asks, ForItsMember):
-        raise TunnelError("refused", "that port is for members")
+        raise TunnelError("refused", "only members may use that port")
     return ports[header.port]
 
 
@@ -270,19 +282,24 @@ async def _connect_port(endpoint_of: EndpointOf, header: TunnelHeader, port: Por
         return await connect_replica(endpoint_of, header)
     endpoint = endpoint_of(header.service, header.replica)
     if not isinstance(endpoint, UnixEndpoint):
-        raise TunnelError("endpoint_refused", "its environment has no further ports")
+        raise TunnelError("endpoint_refused", "the service's environment does not support extra ports")
     stream = await connect_replica(lambda *_: UnixEndpoint(endpoint.path + PORTS_SUFFIX), header)
     stream.writer.write(msgspec.json.encode(port) + b"\n")
     return stream
 
 
 def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:
-    """The header lines that tell a program who asks through a tunnel of this peer, by what the group has signed until now.
+    """Return the `X-Colla-*` HTTP header lines that identify the caller of a tunnel to the service.
 
-    Who is not what is claimed, or may not use the service, is nobody. Raises `TurnedAway` where that is not enough.
+    The identity claimed in `header` is verified against the group's signed records. A caller who fails
+    verification or may not use the service is treated as anonymous.
+
+    Raises:
+        TurnedAway: If the peer or service is unknown, or the caller is anonymous and the service is not
+            public.
     """
     used, member = core.catalogue.service(header.service), core.membership.owner_of(peer)
-    why = "This service is for the members of its group. Ask through a member's own door."
+    why = "This service is only for members of its group. Access it through a member's local gateway."
     if used is None or member is None:
         raise TurnedAway(403, "not_allowed", why)
     group = _line("Group", core.membership.group_name)
@@ -292,17 +309,17 @@ def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:
         case ForService(service):
             user = core.catalogue.service(service)
             if user is None or not _speaks_for(core, peer, user, used):
-                why = f"No service that this computer may run is known to name {used.name} in `uses`. If it is new, try again."
+                why = f"No service that this node may run lists {used.name} in `uses`. If it was just deployed, try again."
             elif used.lets_use(user):
                 return group + _line("Service", core.shown_name(user)) + _line("Service-Id", user.id.hex())
             else:
                 name = f"{user.name}--{core.member_name(user.owner)}"
-                why = f'{used.name} does not let {user.name} use it. Its owner can, in colla.toml: used_by = ["{name}"]'
+                why = f'{used.name} does not allow access from {user.name}. Its owner can allow it in colla.toml: used_by = ["{name}"]'
         case ForPass(shown):
             if (held := core.passes.shown(shown, peer, used.id, now())) is not None:
                 giver = _line("Member", core.member_name(held.member)) + _line("Member-Id", held.member.hex())
                 return group + giver + _line("Pass", quote(held.given.name)) + _line("Pass-Id", held.id.hex())
-            why = "That pass does not count for this service. Ask a member for a new one."
+            why = "This access token is not valid for this service. Ask a member for a new one."
         case ForNobody():
             pass
         case _:
@@ -313,7 +330,7 @@ def who_asks(core: Core, peer: NodeId, header: TunnelHeader) -> str:
 
 
 def _speaks_for(core: Core, peer: NodeId, user: Service, used: Service) -> bool:
-    """Whether a program of `user` can be on that computer, and have a way to `used`."""
+    """Return whether `peer` may run the service `caller`, and `caller` lists `target` in `uses`."""
     role = core.membership.role_of(peer)
     named = (core.catalogue.by_name(name) for name in user.specification.services_used)
     return (
@@ -329,8 +346,10 @@ def _line(name: str, value: str) -> str:
 
 
 class GatewayDoors:
-    """Opens and closes the doors as settings and contribution say. `tell` takes what the owner should know; `page` answers the
-    owner who asks for this computer itself; `passes` count at the contributed door.
+    """Manages the node's gateways: the member's loopback gateway and the contributed one.
+
+    `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
+    `access_tokens` authenticates clients of the contributed gateway.
     """
 
     def __init__(
@@ -349,10 +368,14 @@ class GatewayDoors:
         self._contributed: Gateway | HouseDoor | None = None
         self._contribution = ""
         self.address = ""
-        """Of the member's own door, once it is open."""
+        """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
     async def open_own(self, port: int, *, fixed: bool) -> None:
-        """Open the member's own door. A port that is taken is an error when it is `fixed`, else the owner is told."""
+        """Open the loopback gateway on `port`.
+
+        If the port is taken, a free port is used and a node event is raised. If `fixed` is set, `CollaError`
+        is raised instead.
+        """
         wanted = port
         try:
             port = await self._own.listen(Door(port=wanted))
@@ -361,26 +384,30 @@ class GatewayDoors:
                 raise
             port = await self._own.listen(Door(port=0))
             self._tell(
-                Notice("gateway_moved", f"{_who_listens(wanted, error)} Services are at port {port} now.")
+                Notice("gateway_moved", f"{_who_listens(wanted, error)} Services are now available on port {port}.")
             )
         self.address = f"{LOOPBACK}:{port}"
 
     @property
     def house(self) -> HouseDoor | None:
-        """The contributed door, if there is one that takes passes."""
+        """The contributed gateway if it accepts access tokens, otherwise None."""
         return self._contributed if isinstance(self._contributed, HouseDoor) else None
 
     async def links_home(self, host_name: str) -> bool:
-        """Whether the service's front page is seen to name its home address in full."""
+        """Return whether the service's front page contains absolute links to its base URL."""
         return await self._own.links_home(host_name)
 
     def entrance(self, host_name: str = "") -> str:
-        """An address that lets one browser in, once and soon, and leads it to the service, or to the page."""
+        """Return a short-lived, one-time login URL for a service, or for the dashboard by default."""
         port = self.address.rpartition(":")[2]
         return f"http://localhost:{port}{ENTER_PATH}?code={self._own.keeper.code()}&to={host_name}"
 
     async def contribute(self, gateway: str) -> None:
-        """Open, move or close the contributed door. Raises `CollaError` (`bad_gateway`, `port_in_use`)."""
+        """Open or move the contributed gateway to `ADDRESS:PORT`, or close it if `gateway` is empty.
+
+        Raises:
+            CollaError: `bad_gateway` or `port_in_use`.
+        """
         if gateway == self._contribution:
             return
         door = parse_gateway(gateway) if gateway else None
@@ -396,7 +423,7 @@ class GatewayDoors:
         self._contribution = gateway
 
     async def close(self) -> None:
-        """Close all doors."""
+        """Close both gateways."""
         await self._close_contributed()
         await self._own.close()
 
@@ -408,7 +435,7 @@ class GatewayDoors:
 
 
 def _who_listens(port: int, error: CollaError) -> str:
-    """What to say when the door's port is taken: whoever sits there is shown what is meant for the group."""
+    """Describe a port conflict. Warn if another OS user listens there and could intercept requests."""
     user = listener_of(port)
     if user is None or user == os.geteuid():
         return error.message
@@ -417,18 +444,21 @@ def _who_listens(port: int, error: CollaError) -> str:
     except KeyError:
         name = str(user)
     return (
-        f"A program of another user of this computer, {name}, listens on port {port}, where your services were. "
-        "Do not use old addresses: what answers there is not your group."
+        f"A program of another OS user, {name}, is listening on port {port}, which your services used before. Do not use the old URLs, because they no longer lead to your group."
     )
 
 
 def parse_gateway(text: str) -> Door:
-    """The contributed door of `ADDRESS:PORT`. Raises `CollaError("bad_gateway")`."""
+    """Parse `ADDRESS:PORT` into the listener configuration of a contributed gateway.
+
+    Raises:
+        CollaError: `bad_gateway` if the text is malformed.
+    """
     address, colon, port = text.rpartition(":")
     if not colon or not address or not port.isdigit() or not 0 < int(port) < 65536:
         raise CollaError(
             "bad_gateway",
-            f"{text!r} is no address for a gateway.",
-            "Write it as ADDRESS:PORT, as in 0.0.0.0:80.",
+            f"{text!r} is not a valid gateway address.",
+            "Use the form ADDRESS:PORT, for example 0.0.0.0:80.",
         )
     return Door(address=address.removeprefix("[").removesuffix("]"), port=int(port), public_only=True)

@@ -1,7 +1,7 @@
-"""A node's settings in its group's folder: a TOML file that the owner may edit, and the keys beside it.
+"""A node's settings file, which the owner may edit, and the key files in the group directory.
 
-Invariants: keys are written once, readable by their owner only, and never leave the computer; the settings
-file is replaced atomically, so that a crash leaves the old or the new one.
+Invariants: keys are written once, are readable only by their owner, and never leave the machine. The settings
+file is replaced atomically, so a crash leaves either the old or the new version.
 """
 
 from __future__ import annotations
@@ -38,21 +38,24 @@ _Port = Annotated[int, Meta(ge=0, le=65535)]
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """A node of the group and where it was last seen; from the ticket, for the first contact."""
+    """A node id and its addresses, taken from the join token and used for the first contact."""
 
     node: _Hash
     addresses: tuple[str, ...]
 
 
 class AttachedProgram(msgspec.Struct, frozen=True):
-    """An execution environment that the owner attached: its kind and the command that starts it."""
+    """A custom execution environment: its kind and the command that starts it."""
 
     kind: str
     command: tuple[str, ...]
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What `settings.toml` says. `port` 0 means: choose one at the first start and keep it."""
+    """The contents of `settings.toml`.
+
+    If `port` is 0, the node picks a port at its first start and saves it.
+    """
 
     group: _Hash
     group_name: str
@@ -72,7 +75,11 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_settings(folder: Path) -> Settings:
-    """Read `settings.toml`. Raises `CollaError("bad_settings")` that names the line or field."""
+    """Read and validate `settings.toml` in a group directory.
+
+    Raises:
+        CollaError: `no_group` if the file is missing, or `bad_settings` with the offending line or key.
+    """
     path = folder / SETTINGS_NAME
     _check_directory_version(folder)
     try:
@@ -83,12 +90,12 @@ def read_settings(folder: Path) -> Settings:
         _check_words(path, table)
         return from_public(table, Settings)
     except FileNotFoundError:
-        raise CollaError("no_group", f"There is no group in {folder}.", "Found or join one first.") from None
+        raise CollaError("no_group", f"There is no group in {folder}.", "Run `colla group create` or `colla join` first.") from None
     except OSError as error:
         raise CollaError("bad_settings", f"{path} cannot be read: {error.strerror}.") from None
     except UNDECODABLE as error:
         raise CollaError(
-            "bad_settings", f"{path} is not right: {error}.", "Correct that line, or restore the file."
+            "bad_settings", f"{path} is invalid: {error}.", "Correct that line, or restore the file."
         ) from None
 
 
@@ -128,19 +135,19 @@ def _migrate_keys(table: dict[str, Any]) -> None:
 
 
 def _check_words(path: Path, table: dict[str, Any]) -> None:
-    """A word that means nothing would leave the owner with the default, unnoticed: raises `CollaError("bad_settings")`.
+    """Raise `bad_settings` for an unknown key or isolation level, so that typos are not ignored.
 
-    What travels between nodes must tolerate the keys of newer versions, so the structs themselves do.
+    The structs cannot enforce this, because they travel between nodes and must accept keys of newer versions.
     """
     _check_keys(path, table, Settings, "")
     gives = table.get("contribution")
     strangers = gives.get("min_isolation", "") if isinstance(gives, dict) else ""
     if strangers and strangers not in ISOLATIONS:
-        raise _unknown(path, f"the isolation {strangers!r}", str(strangers), ISOLATIONS)
+        raise _unknown(path, f"isolation level {strangers!r}", str(strangers), ISOLATIONS)
 
 
 def _check_keys(path: Path, value: object, kind: object, where: str) -> None:
-    """Check every table against the struct that it becomes; `where` is how people find it."""
+    """Recursively check a TOML table's keys against its struct. `table_name` appears in errors."""
     if isinstance(value, list):
         for item in value:
             _check_keys(path, item, get_args(kind)[0] if get_args(kind) else None, where)
@@ -148,64 +155,77 @@ def _check_keys(path: Path, value: object, kind: object, where: str) -> None:
         kinds = {public_name(kind, field.encode_name): field.type for field in msgspec.structs.fields(kind)}
         for key, inner in value.items():
             if key not in kinds:
-                raise _unknown(path, f"the key {key!r}" + (f" in [{where}]" if where else ""), key, kinds)
+                raise _unknown(path, f"key {key!r}" + (f" in [{where}]" if where else ""), key, kinds)
             _check_keys(path, inner, kinds[key], key)
 
 
 def _unknown(path: Path, what: str, word: str, known: Iterable[str]) -> CollaError:
     close = difflib.get_close_matches(word, known, n=1)
-    hint = f"Did you mean {close[0]!r}?" if close else f"There are: {', '.join(sorted(known))}."
-    return CollaError("bad_settings", f"{path} is not right: nothing is known of {what}.", hint)
+    hint = f"Did you mean {close[0]!r}?" if close else f"Valid choices: {', '.join(sorted(known))}."
+    return CollaError("bad_settings", f"{path} is invalid: unknown {what}.", hint)
 
 
 def write_settings(folder: Path, settings: Settings) -> None:
-    """Replace `settings.toml`. Raises `CollaError` (`disk_full`, `unreadable`, …) when the disk refuses."""
+    """Replace `settings.toml` atomically.
+
+    Raises:
+        CollaError: `disk_full`, `unreadable` or another disk error.
+    """
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
     replace_file(folder / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
 
 
 class KeptSettings:
-    """The settings of a group's folder as they are `now`; a change is on the disk before it holds."""
+    """Holds a node's current settings and writes each change to disk before it takes effect."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises as `read_settings`."""
+        """Load the settings. Raises the errors of `read_settings`."""
         self._folder = folder
         self.now = read_settings(folder)
 
     def change(self, **changes: object) -> None:
-        """Give some of them new values. Raises as `write_settings`, and then nothing has changed."""
+        """Set the given fields and save the file. If saving raises `CollaError`, nothing changes."""
         changed = msgspec.structs.replace(self.now, **changes)
         write_settings(self._folder, changed)
         self.now = changed
 
 
 def read_key(folder: Path, name: str) -> SecretKey:
-    """Read one of the keys. Raises `CollaError("bad_key")` when it is missing or damaged."""
+    """Read the secret key in the file `name`.
+
+    Raises:
+        CollaError: `bad_key` if the file is missing or corrupt.
+    """
     path = folder / name
     try:
         return SecretKey(bytes.fromhex(path.read_text().strip()))
     except (OSError, ValueError):
         raise CollaError(
             "bad_key",
-            f"The key in {path} is missing or damaged.",
-            "Restore it from a backup, or join again as a new computer.",
+            f"The key file {path} is missing or corrupt.",
+            "Restore it from a backup, or join again as a new node.",
         ) from None
 
 
 def read_node_key(folder: Path, settings: Settings) -> SecretKey:
-    """The node's own key. Any 32 bytes are a key: raises `CollaError("bad_key")` also for another than the settings name."""
+    """Read the node's secret key and check it against the node id in the settings.
+
+    Raises:
+        CollaError: `bad_key` if the file is missing, is corrupt or holds another key. The check is needed
+            because any 32 bytes form a valid key.
+    """
     key = read_key(folder, NODE_KEY)
     if settings.node not in ("", key.public.hex()):
         raise CollaError(
             "bad_key",
-            f"The key in {folder / NODE_KEY} is not the one of this computer, as `node` in {SETTINGS_NAME} names it.",
-            "Restore it from a backup, or move the folder away and join again as a new computer.",
+            f"The key in {folder / NODE_KEY} does not match the `node` id in {SETTINGS_NAME}.",
+            "Restore it from a backup, or move the directory away and join again as a new node.",
         )
     return key
 
 
 def make_key(folder: Path, name: str) -> SecretKey:
-    """Make a new key and keep it in the folder."""
+    """Generate a secret key, save it in the file `name`, and return it."""
     seed = secrets.token_bytes(32)
     replace_file(folder / name, seed.hex().encode() + b"\n")
     return SecretKey(seed)

@@ -1,16 +1,18 @@
-"""Safety, checked while a simulation runs: what must never happen, whatever fails.
+"""Safety invariants that are checked while a simulation runs and must hold under any fault.
 
-* An executor never obeys a lower ballot after a higher one, nor one that is not on its disk.
-* A dispatcher never rules by a ballot that is not on its disk, or that it claimed in an earlier life.
-* A node never runs two replicas of one service.
-* No executor launches a service whose elimination its own node knows, and what a node knows eliminated never returns.
-* An executor never launches what its owner refuses.
-* A frontier never claims what is not held (looked at now and then).
-* Nothing is held that its author never wrote (looked at now and then).
-* A write acknowledged as durable on n nodes is not lost while fewer than n were wiped (looked at when all are back).
+- An executor never obeys a lower ballot after a higher one, or a ballot that is not on its disk.
+- A dispatcher never acts as master with a ballot that is not on its disk or that it claimed before a restart.
+- A node never runs two replicas of one service.
+- An executor never launches a service that its node knows to be removed, and a removed service never
+  reappears.
+- An executor never launches a service that its owner's contribution settings forbid.
+- A log's frontier never covers a record that the node lacks (checked periodically).
+- A node never holds a record that its author did not write (checked periodically).
+- A write acknowledged as durable on n nodes survives the loss of fewer than n disks (checked at the end).
 
-The checkers know the truth (what was sent, what is on disks, what runs) and keep their own account of it, so that they
-share no mistake with the agents. A breach raises `Violation` at once, with seed, replay command and stories.
+The checkers observe the ground truth (messages, disks, running replicas) and do their own bookkeeping, so
+that they share no bug with the agents. A violation immediately raises `SafetyViolationError` with the seed,
+the replay command and the nodes' recent history.
 """
 
 from __future__ import annotations
@@ -59,20 +61,23 @@ from colla.sim.computer import Computer, Observer
 from colla.sim.group import SimGroup
 
 LOOK_EVERY_S = 2.0
-"""What is too dear to check after every step is checked so often."""
+"""The interval of the checks that are too expensive to run after every step, in virtual seconds."""
 OBEYED_CELLS = "obeyed-ballot/"
 CLAIMED_CELLS = "claimed-ballot/"
 JUDGED: tuple[type[Message], ...] = (OfferAnswer, StopAnswer, Offer, StopOrder, Claim)
-"""Messages that say whom a node obeys, or by what it rules. Most others are heartbeats."""
+"""The messages that reveal which ballot a node obeys or uses as master. Most others are heartbeats."""
 
 
 class Violation(AssertionError):
-    """Something happened that must never happen."""
+    """A safety invariant was violated during a simulation."""
 
 
 @dataclass(slots=True)
 class Acknowledged:
-    """A write that somebody was told is durable on `copies` nodes; `wiped` computers there were then."""
+    """A write that was acknowledged as durable on `copies` nodes.
+
+    `disk_losses` is the number of disks that the whole group had lost at that time.
+    """
 
     records: list[Record]
     copies: int
@@ -81,33 +86,40 @@ class Acknowledged:
 
 @dataclass(slots=True)
 class Account:
-    """What the checkers remember of one computer."""
+    """The safety checker's own bookkeeping about one host."""
 
     obeyed: dict[ServiceId, Ballot] = field(default_factory=dict)
     offers: dict[tuple[NodeId, int], Ballot] = field(default_factory=dict)
     stops: dict[tuple[NodeId, ReplicaId], Ballot] = field(default_factory=dict)
     gone: dict[ServiceId, None] = field(default_factory=dict)
     unacknowledged: dict[ServiceId, list[list[Record]]] = field(default_factory=dict)
-    """The writes on their way, of each service in order. Those of agents that died are answered by nobody."""
+    """The pending writes of each service, oldest first.
+
+    Cleared when the core restarts, because they are never acknowledged then.
+    """
     claimed: dict[ServiceId, Ballot] = field(default_factory=dict)
-    """By the agents that run now."""
+    """The ballots that the currently running core has claimed."""
     agents: object = None
     wiped: int = 0
 
 
 class SafetyChecks(Observer):
-    """All of them, for one group. Made once, before anything interesting happens."""
+    """An observer that checks all safety invariants for one group. Create it before injecting faults."""
 
     def __init__(self, group: SimGroup, *, dear: bool = True) -> None:
-        """`dear`: also what is looked at now and then."""
+        """Attach the checker to `group`. `periodic` also enables the expensive periodic checks."""
         self.group = group
         self.checked = 0
         self.faults_expected = False
-        """Whether the scenario itself makes colla fail to read records."""
+        """Whether the scenario deliberately injects unreadable records, so that quarantining one is no
+        violation.
+        """
         self.acknowledged: list[Acknowledged] = []
         self._accounts: dict[str, Account] = {}
         self._records: dict[LogId, dict[bytes, Record]] = {}
-        """What each author wrote: what was there before these checks, and what was persisted since."""
+        """Every record written to each log: those on disk when the checker started, and those persisted
+        since.
+        """
         for computer in group.computers:
             for signed in computer.disk.snapshot().records.values():
                 record = parse_record(signed)
@@ -116,7 +128,7 @@ class SafetyChecks(Observer):
         if dear:
             group.world.after(LOOK_EVERY_S, self._look)
 
-    # -- computer.Observer ----------------------------------------------------------------------------------
+    # -- HostObserver ---------------------------------------------------------------------------------------
 
     def will_step(self, computer: Computer, event: Event) -> None:
         if not isinstance(event, MessageReceived):
@@ -149,7 +161,7 @@ class SafetyChecks(Observer):
                     computer, answer.service, account.offers.get((to, answer.offer), NO_BALLOT), "offer"
                 )
             case Send(to=to, message=StopAnswer() as answer) if not answer.code:
-                # A slow disk holds answers back: this one may be to an order from before the newest.
+                # A slow disk delays responses, so this one may belong to an order older than the latest.
                 ballot = min(account.stops.get((to, answer.replica), NO_BALLOT), answer.ballot)
                 self._obeys(computer, answer.service, ballot, "stop order")
             case Send(message=Offer() | StopOrder() | Claim() as order):
@@ -168,7 +180,7 @@ class SafetyChecks(Observer):
         if account is None:
             account = self._accounts[computer.name] = Account()
         if account.wiped != computer.wiped:
-            # Another disk: what was promised on the old one is forgotten with it.
+            # The disk was replaced, so the promises stored on the old one no longer bind the node.
             account = self._accounts[computer.name] = Account(wiped=computer.wiped)
         if computer.process is not None and account.agents is not computer.process.core:
             account.agents = computer.process.core
@@ -253,7 +265,7 @@ class SafetyChecks(Observer):
             text = f"{computer.name} starts a second replica of {effect.specification.name}"
             self._violated(text, computer)
 
-    # -- now and then ---------------------------------------------------------------------------------------
+    # -- periodic checks ------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         self.group.world.after(LOOK_EVERY_S, self._look)
@@ -261,7 +273,7 @@ class SafetyChecks(Observer):
             self.look_at(computer)
 
     def look_at(self, computer: Computer) -> None:
-        """The dear checks of one node that is up."""
+        """Run the expensive checks (master ballots, removed services, log frontiers) on a host that is up."""
         account, catalogue = self._account(computer), computer.core.catalogue
         for service in computer.core.dispatcher.masters():
             self._rules(computer, account, service, computer.core.dispatcher.ballot_of(service) or NO_BALLOT)
@@ -271,7 +283,7 @@ class SafetyChecks(Observer):
                     f"{computer.name} has {service.hex()[:10]} again, which was eliminated", computer
                 )
         for service in self.group.services:
-            # What a crash may still take away is not known for good yet.
+            # A removal counts only once it is flushed, because a crash could undo it until then.
             if (
                 service not in account.gone
                 and catalogue.eliminated(service)
@@ -296,12 +308,13 @@ class SafetyChecks(Observer):
                 kept = _kept_of(topic, computer.config)
                 existing = list(self._records.get(log, {}).values())
                 if kept:
-                    # Of a stream the newest are kept; an author may keep fewer of its own, and says so.
+                    # A stream retains only its newest records. An author may retain fewer of its own, and
+                    # declares that in `seen`.
                     floor = max(one.number for one in [*existing, *held]) - kept
                     claims = [seen.number for one in existing for seen in one.seen if seen.log == log]
                     existing = [one for one in existing if one.number > max([floor, *claims])]
-                # What a later record replaces is not claimed, even where that one has not come yet: a peer that
-                # held it already gave all that was live up to this frontier.
+                # The frontier does not cover a superseded record, even if its successor has not arrived yet:
+                # a peer that already had the successor sent only the live records up to this frontier.
                 lost = missing(missing(existing, held, frontier), existing, frontier, replaced_only=True)
                 if lost and not self._forked(log):
                     text = (
@@ -310,16 +323,16 @@ class SafetyChecks(Observer):
                     self._violated(text, computer)
 
     def _genuine(self, record: Record) -> bool:
-        """Whether its author signed it; checked here again, and not as the agents do it."""
+        """Return whether the record's signature is valid, verified independently of the agents' code."""
         signed = self.group.group + record.signed.payload
         return verify(record.log.node, signed, record.signed.signature)
 
     def _authors(self) -> dict[NodeId, str]:
-        """Those whose every write is seen here."""
+        """Return the nodes whose writes this checker observes, with their host names."""
         return {computer.node: computer.name for computer in self.group.computers}
 
     def _forked(self, log: LogId) -> bool:
-        """Whether an old disk gave this log two branches: then numbers mean two records each."""
+        """Return whether restoring an old disk forked this log, so that two records share a number."""
         records = self._records.get(log, {}).values()
         return len({record.number for record in records}) < len(records)
 
@@ -336,7 +349,14 @@ class SafetyChecks(Observer):
         return sum(computer.wiped for computer in self.group.computers)
 
     def check_writes(self) -> int:
-        """When all computers are back and have met: no acknowledged write is lost. Returns how many were checked."""
+        """Check that no acknowledged write was lost, and return the number of writes checked.
+
+        Call this once all hosts are back and have synchronized. A write is skipped if as many disks were lost
+        since as it had copies.
+
+        Raises:
+            SafetyViolationError: An acknowledged record is missing from every node that is up.
+        """
         checked = 0
         books = [computer.core.book for computer in self.group.up()]
         held = [record for book in books for record in book.all_records(TOPIC_CATALOGUE)]
@@ -355,7 +375,7 @@ class SafetyChecks(Observer):
 
 
 def _kept_of(topic: str, config: Config) -> int:
-    """How many records of each log of a stream are kept; 0 for a topic that is none."""
+    """Return how many records each log of a stream topic retains, or 0 if the topic is not a stream."""
     return {
         TOPIC_MESSAGES: config.messaging.letters_kept,
         TOPIC_RECEIPTS: config.messaging.receipts_kept,
@@ -365,7 +385,7 @@ def _kept_of(topic: str, config: Config) -> int:
 
 
 def _is_flushed(computer: Computer, service: ServiceId) -> bool:
-    """Whether all that the node knows of the service is flushed."""
+    """Return whether every catalog record that the node holds about the service is flushed to disk."""
     held = computer.disk.snapshot().records
     about = [
         record for record in computer.core.book.all_records(TOPIC_CATALOGUE) if record.key.subject == service
@@ -374,7 +394,7 @@ def _is_flushed(computer: Computer, service: ServiceId) -> bool:
 
 
 def _is_over(computer: Computer, service: ServiceId) -> bool:
-    """Whether the node knows the service to be eliminated: its ballots mean nothing any more, and leave the disk."""
+    """Return whether the node knows that the service was removed, so that it may delete its ballots."""
     return computer.core.catalogue.eliminated(service)
 
 
@@ -385,9 +405,13 @@ def _ballot(cell: bytes) -> Ballot:
 def missing(
     existing: Iterable[Record], held: list[Record], through: int, *, replaced_only: bool = False
 ) -> list[Record]:
-    """Which of a log's existing records up to that number are neither held nor replaced by what is held.
+    """Return the records of one log that a node should have but neither holds nor has superseded.
 
-    `replaced_only`: those that are held are missing too, unless replaced.
+    Args:
+        existing: The records that were written to the log.
+        held: The node's records of that log.
+        through: The highest record number to consider.
+        replaced_only: Use `held` only to find superseded records, so that all others are returned.
     """
     digests = {} if replaced_only else {record.digest: None for record in held}
     return [
@@ -398,7 +422,7 @@ def missing(
 
 
 def _replaced(record: Record, held: list[Record]) -> bool:
-    """Whether a later record of the same log, which says so or is a tombstone, stands in its place."""
+    """Return whether a later record in `held` overwrites this record or is a tombstone for it."""
     for later in held:
         ends_family = later.key.kind == KIND_ENDED and record.key.subject.startswith(later.key.subject)
         if ends_family and later.number > record.number:
@@ -422,9 +446,12 @@ def refusal_of(
     *,
     accepted: bool = False,
 ) -> str:
-    """Why the owner of a computer does not let a new replica of this start, or nothing. Their own words count.
+    """Return why a node's contribution settings forbid a new replica of a service, or "" if they allow it.
 
-    A computer that drains refuses new replicas; one that was `accepted` before may still start, and then moves.
+    Args:
+        owner: The member who owns the node.
+        accepted: Whether the node has already accepted the replica. A draining node refuses new replicas, but
+            may still start an accepted one, which then moves.
     """
     names = {person.id: person.name for person in group.people}
     if gives.paused:
@@ -450,12 +477,11 @@ def refusal_of(
 
 
 class Restraint(Observer):
-    """What a group did without need, counted by the truth from when this is made, or since the last `reset`.
+    """An observer that counts replica launches, master takeovers and false failure detections.
 
-    Safety says what must never happen and liveness what must come about in the end; a broken mechanism may break neither and
-    still start replicas that nobody needs, hand masterships round, or declare living computers dead. Nothing of that is
-    forbidden as such (a partition justifies all of it), so nothing raises by itself: a scenario that knows its own faults
-    calls `allow`.
+    A broken mechanism can preserve safety and liveness and still cause needless churn. Churn is not an error
+    in itself, because a partition justifies all of it, so this class never raises on its own. A test that
+    knows which faults it injected calls `assert_at_most`.
     """
 
     def __init__(self, group: SimGroup) -> None:
@@ -464,15 +490,17 @@ class Restraint(Observer):
         group.observers.append(self)
 
     def reset(self) -> None:
-        """Begin to count anew."""
+        """Clear all counts."""
         self.launches: list[str] = []
-        """Of replicas, the first time each."""
+        """One description per replica launched. Repeated launches of the same replica are not counted."""
         self.takeovers: list[str] = []
         self.false_absences: list[str] = []
-        """Of computers that were up and reachable from who said so."""
+        """One description per report that a node is offline while it was up and reachable from the
+        reporter.
+        """
 
     def allow(self, *, launches: int = 0, takeovers: int = 0, false_absences: int = 0) -> None:
-        """Raises `Failed` when more was done than this."""
+        """Raise `SimulationFailedError` if any count since the last `reset` exceeds its limit."""
         for what, done, most in (
             ("launches", self.launches, launches),
             ("takeovers", self.takeovers, takeovers),

@@ -1,7 +1,8 @@
-"""One computer of the simulation: clocks, disk, environments, line, and a node's process that may live on it.
+"""A simulated host: its clocks, disk, execution environments, network connection and node process.
 
-It is the twin of `node/real_node.py`: it starts the agents with what is on the disk, performs their effects, and posts what
-the app would post. What happens *to* it (killed, switched off, put to sleep, wiped) are its public methods.
+`SimHost` is the simulator's counterpart of `node/daemon.py`. It starts the core from the disk's contents,
+performs the core's effects, and posts the events that the daemon would post. Its public methods inject faults
+such as a kill, a power loss, a suspend or a wiped disk.
 """
 
 from __future__ import annotations
@@ -70,28 +71,31 @@ from colla.sim.seats import Kept, Seats
 from colla.sim.world import Clock, World
 
 PRODUCT = Config()
-"""What ships."""
+"""The configuration that real nodes use."""
 VERSION = "sim"
 NOTICES_MAX = 256
 ENVIRONMENTS_ATTACH_S = 0.1
-"""Environment programs need so long to be attached after a start."""
+"""How long execution environments take to attach after the node starts, in seconds."""
 JOIN_AGAIN_S = 5.0
 ROOM_CHECK_S = 2.0
 CONTACT_S = 10.0
-"""As in the app: the pauses before a joiner whom nobody could let in asks again, and before contacts are tried again."""
+"""The pause before the configured peers are tried again, in seconds.
+
+This and the two intervals above match the daemon's.
+"""
 LOOK_S = 2.0
 RELAYS_MAX = 4
-"""As in the node: relays used at once, and how often it looks which there are."""
+"""The most relays that a node uses at once. This and `RELAY_REFRESH_S` match the daemon's values."""
 EXTERNAL_MAX = 4
-"""Addresses that others saw; of more, the oldest are forgotten."""
+"""The most public addresses, as observed by peers, that a host remembers. The oldest is dropped first."""
 
 
 class Whereabouts:
-    """Where a computer can be reached, and the relays of members: what `node/links/reachability` and `relays` do.
+    """Tracks a host's addresses and relays, like `reachability` and `relays` in `node/links`.
 
-    A computer behind a router announces its inner address, those at which others saw it, and the relay over which it can be
-    reached; peers in the same home find each other as by zeroconf. A relay that the owner contributes runs as long as the
-    node does, and admits members only.
+    A host behind NAT announces its private address, the public addresses that peers observed, and one relay.
+    Peers at the same site discover each other as they would by zeroconf. A relay that the owner contributes
+    runs as long as the node does and admits only group members.
     """
 
     def __init__(self, computer: Computer) -> None:
@@ -100,11 +104,11 @@ class Whereabouts:
         self._network = computer.network
         self._external: dict[str, None] = {}
         self._relay: Relay | None = None
-        """The one that runs here."""
+        """The relay that runs on this host, if any."""
         self._used: dict[str, Relay] = {}
 
     def live_in(self, home: Home) -> None:
-        """The computer is in that home from now on, behind its router."""
+        """Move the host behind the NAT router of `site`, and tell the core its new addresses."""
         computer, network = self._computer, self._network
         self.home = home
         network.unplug(computer.address)
@@ -114,7 +118,7 @@ class Whereabouts:
         self._tell()
 
     def move(self, address: str) -> None:
-        """The computer is in no home from now on, at this address."""
+        """Move the host out of its site to a public `address`, and tell the core."""
         computer, network = self._computer, self._network
         network.unplug(computer.address)
         network.move_out(computer)
@@ -125,7 +129,7 @@ class Whereabouts:
         self._tell()
 
     def addresses(self) -> tuple[str, ...]:
-        """Where it tells others that it can be reached."""
+        """Return the addresses that the node announces to its peers."""
         computer, home = self._computer, self.home
         if home is None:
             return (computer.address,)
@@ -134,7 +138,7 @@ class Whereabouts:
         return tuple(dict.fromkeys((*told, *self._external, home.inner[computer.name], *relayed)))
 
     def event(self) -> AddressesChanged:
-        """What the agents are told."""
+        """Return the event that tells the core its addresses and whether it is directly reachable."""
         reachable = self.home is None or self.home.nat is Nat.FORWARDING
         return AddressesChanged(self.addresses(), reachable=reachable)
 
@@ -142,7 +146,7 @@ class Whereabouts:
         self._computer.post(self.event())
 
     def seen_at(self, address: str) -> None:
-        """A peer sees this computer there."""
+        """Record that a peer sees this host at `address`, and tell the core if the address is new."""
         home = self.home
         if home is None or address in self._external or address == home.inner[self._computer.name]:
             return
@@ -151,10 +155,10 @@ class Whereabouts:
         self._external[address] = None
         self._tell()
 
-    # -- the life of a process ------------------------------------------------------------------------------
+    # -- process lifecycle ----------------------------------------------------------------------------------
 
     def began(self, process: Process) -> None:
-        """The node's process starts: it is told where it is, finds the others at home, runs and uses relays."""
+        """Tell a new process its addresses, discover the peers on its LAN, and set up relays."""
         process.post(self.event())
         home = self.home
         if home is not None:
@@ -167,14 +171,14 @@ class Whereabouts:
         self._look(process)
 
     def ended(self) -> None:
-        """The process is gone, and its relay with it."""
+        """Close the host's own relay and leave all others, because the node process has ended."""
         if self._relay is not None:
             self._network.close_relay(self._relay)
             self._relay = None
         self._leave(dict(self._used))
 
     def contributes(self) -> None:
-        """The owner decides whether a relay runs here."""
+        """Start or stop the host's own relay to match its contribution settings."""
         computer = self._computer
         url = computer.settings.contribution.relay if computer.runs else ""
         if self._relay is not None and self._relay.url != url:
@@ -219,7 +223,7 @@ class Whereabouts:
 
 
 class Observer:
-    """Whoever watches computers (checkers, measurements) overrides what it wants to see."""
+    """The base class of checkers and measurements that observe hosts. Every hook does nothing by default."""
 
     def will_step(self, computer: Computer, event: Event) -> None: ...
     def stepped(self, computer: Computer, event: Event, effects: list[Effect]) -> None: ...
@@ -230,7 +234,7 @@ class Observer:
 
 
 class Settings(msgspec.Struct):
-    """What the node keeps in its settings file: survives everything but a wipe."""
+    """The contents of a simulated node's settings file. They survive crashes and disk replacement."""
 
     identity: Identity
     contribution: Contribution
@@ -239,7 +243,11 @@ class Settings(msgspec.Struct):
 
 
 class Asked:
-    """A request of the API on its way. `result` is set once it is answered; `refusal` when it was refused."""
+    """An API request submitted to a simulated node.
+
+    Once `answered` is True, `result` holds the response. `refusal` is the response if it was an error, and
+    otherwise None.
+    """
 
     def __init__(self, request: Request) -> None:
         self.request = request
@@ -252,7 +260,7 @@ class Asked:
 
 
 class Computer:
-    """See the module's docstring."""
+    """A simulated machine that can run one node process, with methods to inject faults."""
 
     def __init__(
         self,
@@ -294,11 +302,14 @@ class Computer:
         self._requests = 0
         network.plug_in(address, self)
 
-    # -- looking --------------------------------------------------------------------------------------------
+    # -- state ----------------------------------------------------------------------------------------------
 
     @property
     def line(self) -> Line:
-        """Its line to the others; that of its home counts while it is in one."""
+        """The delay, loss and bandwidth of the host's connection.
+
+        Inside a site, the site's profile applies instead.
+        """
         return self._line
 
     @line.setter
@@ -312,35 +323,38 @@ class Computer:
 
     @property
     def runs(self) -> bool:
-        """Whether a node's process lives here (it may stand still)."""
+        """Whether the node process exists, even if it is stalled or suspended."""
         return self.process is not None
 
     @property
     def up(self) -> bool:
-        """Whether the node runs and can do something now."""
+        """Whether the node process exists and is neither stalled nor suspended."""
         return self.process is not None and not self.process.still and self.awake
 
     @property
     def core(self) -> Core:
-        """The agents that run here. Raises `LookupError` when none do."""
+        """The core of the running node process. Raises `LookupError` if no process is running."""
         if self.process is None:
             raise LookupError(f"no node runs on {self.name}")
         return self.process.core
 
     @property
     def gives(self) -> Contribution:
-        """What the owner gives, as far as his role in the group goes. Raises `LookupError` while no node runs."""
+        """The resources that the owner contributes, limited by the owner's role in the group.
+
+        Raises `LookupError` if no node process is running.
+        """
         role = self.core.membership.role_of(self.node)
         return self.settings.contribution if role is None else role.lets_give(self.settings.contribution)
 
     def serves(self, service: ServiceId) -> bool:
-        """Whether a replica answers here now."""
+        """Return whether a replica of the service on this host can answer requests now."""
         return self.awake and any(replica.serves for replica in self.environment.of(service))
 
-    # -- life -----------------------------------------------------------------------------------------------
+    # -- lifecycle and faults -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the node's process, as `colla up` does, switching the computer on if it was off, or waking it."""
+        """Start the node process as `colla up` does, first powering on or resuming the host if necessary."""
         self.resume()
         if self.process is not None:
             return
@@ -357,7 +371,7 @@ class Computer:
         self._told_after_start(process)
 
     def _told_after_start(self, process: Process) -> None:
-        """What the app tells the agents when they begin."""
+        """Post the events that the daemon posts to a newly started core."""
         self._meet_contacts(process)
         self.whereabouts.began(process)
         self.world.after(ENVIRONMENTS_ATTACH_S, self._tell_environments)
@@ -365,14 +379,16 @@ class Computer:
             self.ask(self.settings.join)
 
     def _meet_contacts(self, process: Process) -> None:
-        """While no record says that this node belongs, its settings are all that it knows of others."""
+        """Post the peers from the settings, and repeat until the node has records that prove its
+        membership.
+        """
         for node, addresses in self.settings.peers:
             process.post(PeerFound(node, addresses))
         if self.process is process and self.settings.peers and not process.core.joined:
             self.world.after(CONTACT_S, self._meet_contacts, process)
 
     def kill(self) -> None:
-        """SIGKILL the node's process: replicas go on, unflushed writes are lost."""
+        """Kill the node process as SIGKILL would. Replicas keep running, and unflushed writes may be lost."""
         if self.process is None or self.links is None:
             return
         self.process.die()
@@ -388,10 +404,10 @@ class Computer:
         self.network.changed()
 
     def power_off(self) -> None:
-        """Pull the plug: everything that runs is gone, and nobody is told."""
+        """Cut the power: the node process and all replicas end at once, and no peer is notified."""
         self.kill()
         if self.disk.crash(power=True):
-            # To everybody else this is another, older disk.
+            # The disk lost flushed writes, which to the group is the same as restoring an older disk.
             self.wiped += 1
         self.environment.power_off()
         self.seats.programs.clear()
@@ -399,7 +415,10 @@ class Computer:
         self.network.changed()
 
     def stop(self, keep_replicas: bool = False) -> None:
-        """End the node's process in order: it says goodbye. Takes `goodbye_s`, after data are handed over."""
+        """Begin a graceful shutdown: hand off volumes, notify peers, and exit `goodbye_s` seconds later.
+
+        With `keep_replicas`, replicas keep running and volumes are not handed off.
+        """
         if self.process is not None:
             handed = (
                 self.ask(HandOverData())
@@ -424,13 +443,15 @@ class Computer:
                 self.seats.programs.clear()
 
     def stall(self, seconds: float) -> None:
-        """The process has no time for its loop (a starved computer); packets still reach it."""
+        """Pause the node process for `seconds`, as CPU starvation would. Incoming packets are queued."""
         if self.process is not None:
             self.process.stand_still()
             self.world.after(seconds, self.process.go_on)
 
     def suspend(self) -> None:
-        """The lid closes: nothing runs, no packet arrives, the boot clock goes on."""
+        """Suspend the host like a closed laptop: the node pauses and no packets arrive, but clocks keep
+        running.
+        """
         if not self.asleep:
             self.asleep = True
             if self.process is not None:
@@ -438,7 +459,7 @@ class Computer:
             self.network.changed()
 
     def resume(self) -> None:
-        """The lid opens."""
+        """Wake the host if it is suspended."""
         if self.asleep:
             self.asleep = False
             self.network.changed()
@@ -446,13 +467,22 @@ class Computer:
                 self.process.go_on()
 
     def wipe(self) -> None:
-        """The disk is replaced by an empty one; the settings with the node's key are kept. Kills the node."""
+        """Power off the host and replace its disk with an empty one.
+
+        The settings and the node key are kept.
+        """
         self.restore_disk(Durable({}, {}), {})
 
     def restore_disk(
         self, durable: Durable, objects: dict[ObjectId, int], seats: dict[ServiceId, Kept] | None = None
     ) -> None:
-        """An old copy of the disk comes back. Kills the node."""
+        """Power off the host and replace its disk with the given contents, as if restoring a backup.
+
+        Args:
+            durable: The records and local entries.
+            objects: The size in bytes of each stored object.
+            volumes: The state of each service's volume replica.
+        """
         self.power_off()
         self.wiped += 1
         self.disk.restore(durable)
@@ -462,17 +492,22 @@ class Computer:
             self.objects.put(object_id, size_bytes)
 
     def live_in(self, home: Home) -> None:
-        """The computer is in that home from now on, behind its router. Links stand: QUIC moves with it."""
+        """Move the host behind the NAT router of `site`.
+
+        Open links survive, as with QUIC connection migration.
+        """
         self.whereabouts.live_in(home)
 
     def move(self, address: str) -> None:
-        """The computer is at another address from now on, in no home."""
+        """Move the host out of its site, if it is in one, to a public `address`."""
         self.whereabouts.move(address)
 
-    # -- what the owner and programs do ---------------------------------------------------------------------
+    # -- requests from the owner and from programs ----------------------------------------------------------
 
     def ask(self, request: Request) -> Asked:
-        """Ask the agents; look at the result later."""
+        """Submit an API request to the core without waiting, and return a handle that will hold the
+        response.
+        """
         asked = Asked(request)
         if self.process is None:
             asked.answered, asked.result = True, Refusal("not_running", "No node runs here.")
@@ -483,7 +518,9 @@ class Computer:
         return asked
 
     def contribute(self, contribution: Contribution) -> Asked:
-        """The owner decides anew: settings, agents and environments."""
+        """Change the host's contribution in its settings, core and environments, and return the pending
+        request.
+        """
         self.settings.contribution = contribution
         self.whereabouts.contributes()
         asked = self.ask(Contribute(contribution))
@@ -491,7 +528,7 @@ class Computer:
         return asked
 
     def put_object(self, object_id: ObjectId, size_bytes: int) -> None:
-        """A member of this node puts an object."""
+        """Store an object on this host, as if its owner had uploaded it, and tell the core."""
         self.objects.put(object_id, size_bytes)
         self.post(ObjectStored(object_id, size_bytes))
 
@@ -500,12 +537,15 @@ class Computer:
             observer.seat_changed(self, service, before, by_fault=by_fault)
 
     def post(self, event: Event) -> None:
-        """Tell the agents, if they run."""
+        """Deliver an event to the core, or drop it if no node process is running."""
         if self.process is not None:
             self.process.post(event)
 
     def detach_environments(self, seconds: float) -> None:
-        """The environments' programs die and are attached again after a while; replicas go on meanwhile."""
+        """Simulate a crash of the environment programs, which reattach after `seconds`.
+
+        Replicas keep running.
+        """
         self.environment.attached = False
         self._tell_environments()
         self.world.after(seconds, self._attach_environments)
@@ -520,7 +560,7 @@ class Computer:
     def _kinds(self) -> tuple[str, ...]:
         return tuple(sorted(self.settings.contribution.environments)) if self.environment.attached else ()
 
-    # -- process.Surroundings -------------------------------------------------------------------------------
+    # -- ProcessHost ----------------------------------------------------------------------------------------
 
     def make_core(self) -> Core:
         rng = Random(f"{self.world.seed}/agents/{self.name}/{self.starts}/{self.world.now_s}")
@@ -539,12 +579,12 @@ class Computer:
         )
         if core.own.disk_full:
             self.world.after(ROOM_CHECK_S, self._watch_room, core)
-        # What one node resolved, another one that holds the same need not resolve again.
+        # Nodes with the same membership records share the resolved result, which saves CPU time.
         core.membership.rosters = self.world.rosters
         return core
 
     def _watch_room(self, reading: Core) -> None:
-        """As the app does: agents that only read give way to others when the disk has room again."""
+        """Restart a read-only core once the disk has free space again, as the daemon does."""
         if self.process is None or self.core is not reading:
             return
         if self.up and self.disk.room_bytes is None:
@@ -568,7 +608,7 @@ class Computer:
             observer.stepped(self, event, effects)
 
     def restarted(self, why: str) -> None:
-        """As the app does: requests are refused, links closed, and the new agents told what the old ones knew."""
+        """Fail pending requests, close all links, and tell the new core its addresses and environments."""
         for asked in list(self._asked.values()):
             asked.answered, asked.result = True, Refusal("disk_failed", why)
         self._asked.clear()
@@ -644,7 +684,7 @@ class Computer:
                 self._join_answered(asked)
 
     def _join_answered(self, asked: Asked) -> None:
-        """As the app does: whoever could not be let in yet asks again."""
+        """Retry a join that failed with a temporary error, as the daemon does."""
         if asked.refusal is None:
             self.settings.join = None
         elif asked.refusal.code in PASSING_CODES:
@@ -654,7 +694,7 @@ class Computer:
         if process is not None and self.process is process and self.settings.join is not None:
             self.ask(self.settings.join)
 
-    # -- network.LinkListener ---------------------------------------------------------------------------------
+    # -- SimLinkListener ------------------------------------------------------------------------------------
 
     def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         self.post(LinkOpened(peer, addresses))
@@ -669,6 +709,7 @@ class Computer:
         self.post(PeerFound(peer, (address,)))
 
     def frame_received(self, peer: NodeId, frame: bytes) -> None:
-        # All nodes here run one version: a frame that cannot be read is a bug, and the simulation shall end with it.
+        # All simulated nodes run the same version, so an undecodable frame is a bug and must end the
+        # simulation.
         if self.process is not None:
             self.process.post(MessageReceived(peer, *self.process.core.codec.open(frame)))

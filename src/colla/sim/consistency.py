@@ -1,11 +1,14 @@
-"""Liveness: is the group consistent now, judged by the truth and not by what agents believe?
+"""Liveness checks: whether the group has converged, judged from the simulator's ground truth.
 
-Over all nodes that are up and belong to the group: (a) all hold the same catalogue; (b) each active service has exactly
-one master and all dispatchers agree who it is; (c) it has the replicas asked for, or as many as willing executors allow,
-all on nodes that are up, and inactive or eliminated ones have none; (d) every location that a user agent would hand out
-is live, and none hands out nothing while a replica lives.
+The group is consistent when these conditions hold for all member nodes that are up:
+- (a) All nodes hold the same service catalog.
+- (b) Each active service has exactly one master, and all dispatchers agree on it.
+- (c) Each active service has the requested number of replicas, or as many as willing executors allow, all on
+  nodes that are up. Inactive and removed services have none.
+- (d) User agents return only live replica locations, and return at least one while a replica is live.
 
-*Up* is what the computers are, *lives* what answers in their environments, *willing* what their owners' settings say.
+Whether a node is up comes from its host, whether a replica is live from its environment, and whether an
+executor is willing from its owner's settings. The agents' beliefs about these are not used.
 """
 
 from __future__ import annotations
@@ -20,12 +23,18 @@ from colla.sim.computer import Computer
 from colla.sim.group import Failed, SimGroup
 
 WATCH_AGAIN_S = 60.0
-"""A user agent goes on watching a service for longer than this after it was asked."""
+"""How often lookups are repeated, in seconds.
+
+A user agent watches a service for longer than this after a lookup.
+"""
 LOOK_EVERY_S = 0.25
 
 
 def problems(group: SimGroup) -> list[str]:
-    """What is not consistent now, as sentences that begin with (a) to (d); empty when everything is."""
+    """Return a description of each current inconsistency, or an empty list if the group has converged.
+
+    Each description starts with its condition: (a) catalogs, (b) masters, (c) replicas or (d) locations.
+    """
     members = members_of(group)
     if not members:
         return ["nobody is up"]
@@ -34,10 +43,13 @@ def problems(group: SimGroup) -> list[str]:
 
 
 def failing(group: SimGroup, connected: Sequence[Computer]) -> tuple[str, list[str]]:
-    """Which of (a) to (d) do not hold over the connected nodes, as letters, and what is wrong, as `problems` says it.
+    """Evaluate all four consistency conditions on the `connected` hosts.
 
-    All four are judged, also where catalogues differ: then by the catalogue that most nodes hold. What a user agent
-    would hand out of a service in which nobody there is interested yet is what the service's master would answer it.
+    If catalogs differ, the other conditions use the catalog that most nodes hold. For a service that a user
+    agent does not watch yet, the locations that the service's master would return are checked instead.
+
+    Returns:
+        The letters of the failing conditions, such as "ac", and a description of each problem.
     """
     members = [computer for computer in connected if group.joined(computer)]
     strangers = [computer.name for computer in connected if computer not in members]
@@ -69,17 +81,19 @@ def _services(
 
 
 def members_of(group: SimGroup) -> list[Computer]:
-    """Who is up and belongs. Whom the others took out, and told so, does not, whatever it still holds."""
+    """Return the hosts that are up and belong to the group, excluding those that the others have removed."""
     found = [computer for computer in group.up() if group.joined(computer)]
     if len({computer.core.membership.fingerprint() for computer in found}) == 1:
-        # All hold the same, by which each of them belongs: that is so nearly always, and asked at every look.
+        # Fast path for the usual case: all nodes hold the same membership, and it includes each of them.
         return found
     return [one for one in found if not _is_out(one, [other for other in found if other is not one])]
 
 
 def _is_out(one: Computer, others: list[Computer]) -> bool:
-    """Whether the computer was told that it is out and nobody else takes it for a member, or somebody whom it takes for a
-    member knows better: those who were taken out together still take each other for members.
+    """Return whether the host was removed from the group, even if its own records do not say so.
+
+    That is the case if it was told so and no other node considers it a member, or if a node that it considers
+    a member knows of the removal. Nodes that were removed together still consider each other members.
     """
     told = bool(one.core.admission.why_out())
     if told and not any(other.core.membership.node(one.node) for other in others):
@@ -88,7 +102,9 @@ def _is_out(one: Computer, others: list[Computer]) -> bool:
 
 
 def _knows_better(other: Computer, one: Computer) -> bool:
-    """Whether for `other` that one is out, or was let in by nobody while it takes for a member who is out."""
+    """Return whether `other` knows that `host` was removed, or does not know it while it trusts a removed
+    node.
+    """
     theirs, mine = other.core.membership, one.core.membership
     stranger = theirs.node(one.node) is None
     return theirs.former(one.node) is not None or (
@@ -97,7 +113,7 @@ def _knows_better(other: Computer, one: Computer) -> bool:
 
 
 def _catalogues(members: list[Computer]) -> list[str]:
-    # The same records, and the same made of them: merging might differ.
+    # Compare the merged services as well as the records, because the merge could differ between nodes.
     first = (members[0].core.catalogue.fingerprint(), members[0].core.catalogue.services())
     others = [
         one.name
@@ -130,7 +146,7 @@ def _masters(members: list[Computer], service: Service) -> list[str]:
 
 
 def willing(group: SimGroup, members: list[Computer], service: Service) -> list[Computer]:
-    """Whose owners would let a replica of the service run."""
+    """Return the `members` whose contribution settings allow a new replica of the service."""
     return [
         one for one in members if not refusal_of(one.gives, group.owner(one).id, service.specification, group)
     ]
@@ -149,12 +165,12 @@ def _replicas(group: SimGroup, members: list[Computer], service: Service) -> lis
         if any(run.serves and run.specification.version == version for run in one.environment.of(service.id))
     ]
     held = any(service.specification.object in one.objects.sizes for one in members)
-    # Without its object nothing can be started; what runs goes on.
+    # Without the service's object no replica can start, but running ones continue.
     wanted = min(service.replicas, len(here) + sum(_has_room(one) for one in may if one not in here))
     if service.specification.keeps is not None:
         wanted = min(wanted, 1)
     if not held:
-        # Replicas of the version before may go on, but no more of them than are asked for.
+        # Replicas of the previous version may keep running, but not more than the requested number.
         wanted = len(sound) if len(here) <= service.replicas else service.replicas
     if len(sound) != wanted or (held and len(here) != len(sound)):
         text = f"(c) {service.name}: {len(sound)} sound of {len(here)} replicas, {wanted} wanted"
@@ -163,7 +179,7 @@ def _replicas(group: SimGroup, members: list[Computer], service: Service) -> lis
 
 
 def _has_room(computer: Computer) -> bool:
-    """Whether its owner lets one replica more run there, whatever it is of."""
+    """Return whether the host runs fewer replicas, of all services together, than its owner allows."""
     return len(computer.environment.replicas) < computer.gives.replicas_max
 
 
@@ -197,7 +213,10 @@ def _locations(members: list[Computer], service: Service, *, asks_master: bool) 
 
 
 def watch(group: SimGroup, *, anew: bool) -> None:
-    """Somebody at every node is interested in every active service; `anew`: also where somebody was before."""
+    """Look up every active service on every member node, so that its user agent watches the service.
+
+    With `renew`, also repeat the lookup for services that are already watched.
+    """
     for computer in members_of(group):
         for service in computer.core.catalogue.services():
             if service.active and (anew or not computer.core.user.is_watching(service.id)):
@@ -207,9 +226,15 @@ def watch(group: SimGroup, *, anew: bool) -> None:
 def settle(
     group: SimGroup, within_s: float, checks: SafetyChecks | None = None, stays_s: float = 0.0
 ) -> float:
-    """Let time pass until the group is consistent (and stays so for `stays_s`); how long it took.
+    """Advance virtual time until the group has converged and stayed consistent for `stable_for_s` seconds.
 
-    Raises `Failed` with what is wrong. With `checks`, no acknowledged write may be lost then.
+    Args:
+        within_s: The time allowed to converge, in virtual seconds.
+        checker: If given, it then verifies that no acknowledged write was lost.
+    Returns:
+        The virtual seconds it took to converge.
+    Raises:
+        SimulationFailedError: The group did not converge in time. The message lists the inconsistencies.
     """
     began_s = group.world.now_s
     watched_s = float("-inf")

@@ -1,14 +1,16 @@
-"""A disk in virtual time: what is flushed survives, everything else is lost with a crash.
+"""A simulated disk: flushed writes survive a crash, and all others may be lost.
 
-Persists are committed in groups, one group after the other, as the node's store does: one group is one transaction of
-SQLite with a write-ahead log and `synchronous=FULL`. Invariants: outcomes come in the order of the calls; after a persist
-that failed the disk refuses everything until it is loaded again.
+Writes use group commit, like the node's store, where each batch is one SQLite transaction with a write-ahead
+log and `synchronous=FULL`. Outcomes are reported in call order. After a failed write, the disk rejects all
+writes until it is loaded again.
 
-What a crash may tear: the log's frames carry chained checksums, and a transaction counts only from its commit frame on.
-Whatever part of the log reached the disk, in whatever order, recovery takes the frames up to the first that is missing or
-torn, so what is found is always a prefix of the transactions, never half of one, and never without one that was flushed.
-A disk that *lies* (one that says flushed before it is) breaks only the last promise: without power it loses the newest
-transactions, though they were acknowledged. Nodes cannot know; the group has to bear it as it bears a wiped disk.
+Torn writes need no modeling. WAL frames carry chained checksums, a transaction counts only once its commit
+frame is written, and recovery stops at the first missing or torn frame. A crash therefore leaves a prefix of
+whole transactions that includes every flushed one.
+
+A disk that acknowledges flushes too early (`volatile_window_s`) breaks only that last guarantee: a power loss
+drops its newest acknowledged transactions. A node cannot detect this, so the group must tolerate it as it
+tolerates a wiped disk.
 """
 
 from __future__ import annotations
@@ -24,14 +26,18 @@ from colla.core.contract.events import Persisted, PersistFailed
 from colla.sim.world import World
 
 COMMIT_MAX = 512
-"""Persists in one group."""
+"""The most `Persist` effects in one transaction."""
 
 Outcome = Persisted | PersistFailed
 Done = Callable[[Outcome], None]
 
 
 class DiskSpeed(msgspec.Struct, frozen=True):
-    """How long flushing takes: at least `flush_s`, twice that on average, and `slow_s` once in a while."""
+    """The latency of a disk flush, in seconds.
+
+    A flush takes at least `flush_s` and twice that on average. With probability `slow_probability` it takes
+    `slow_s` longer.
+    """
 
     flush_s: float = 0.002
     slow_share: float = 0.005
@@ -42,17 +48,21 @@ USUAL = DiskSpeed()
 
 
 class Disk:
-    """One computer's disk with its node's store."""
+    """The simulated disk of one host, which holds the node's records and local entries."""
 
     def __init__(self, world: World, rng: Random, speed: DiskSpeed = USUAL) -> None:
         self.speed = speed
         self.room_bytes: int | None = None
-        """How much more it takes (None: as much as is asked)."""
+        """The free space in bytes, or None for unlimited."""
         self.lies_s = 0.0
-        """Without power, what was flushed within so long before is lost all the same."""
+        """A power loss drops the transactions flushed within this many seconds before it. 0 means that
+        flushes are reliable.
+        """
         self.flushes = 0
         self._lately: deque[tuple[float, Durable]] = deque()
-        """Of a disk that lies: what was on it before each transaction, and when that was flushed."""
+        """The flush time and the previous disk contents of each transaction that a power loss could still
+        undo.
+        """
         self._world = world
         self._rng = rng
         self._durable = Durable({}, {})
@@ -61,33 +71,36 @@ class Disk:
         self._flushing: list[tuple[Persist, Done]] = []
         self._life = 0
 
-    # -- what the node's process does -----------------------------------------------------------------------
+    # -- operations of the node process ---------------------------------------------------------------------
 
     def load(self) -> Durable:
-        """What is on it, as a copy of the caller's own."""
+        """Open the disk for a new core, dropping pending writes, and return a copy of its contents."""
         self._forget()
         self._loaded = True
         return self.snapshot()
 
     def persist(self, effect: Persist, done: Done) -> None:
-        """Carry it out in its turn and call `done`."""
+        """Queue the effect's writes, and call `done` with the outcome once they are flushed or have
+        failed.
+        """
         self._waiting.append((effect, done))
         if not self._flushing:
             self._flush()
 
     def flush_s(self) -> float:
-        """How long a flush takes that begins now."""
+        """Return a random duration for one flush, in seconds."""
         speed = self.speed
         seconds = speed.flush_s + (self._rng.expovariate(1 / speed.flush_s) if speed.flush_s else 0.0)
         return seconds + speed.slow_s if self._rng.random() < speed.slow_share else seconds
 
-    # -- what happens to it ---------------------------------------------------------------------------------
+    # -- faults ---------------------------------------------------------------------------------------------
 
     def crash(self, *, power: bool = False) -> bool:
-        """The process died, or (`power`) the whole computer: whether something that had been flushed is lost.
+        """Simulate a process crash, or a power loss if `power` is set, and return whether flushed data was
+        lost.
 
-        The transaction under way is found whole or not at all. (Those waiting behind it were in memory only; that one of
-        them is found is as if the crash had come a moment later, before anybody was told.)
+        The transaction in flight is applied completely or not at all. Some writes queued behind it may be
+        applied too, which models a crash slightly later but before any acknowledgment.
         """
         under_way = [self._flushing, *([effect] for effect in self._waiting)] if self._loaded else []
         for group in under_way[: self._rng.randint(0, len(under_way))]:
@@ -103,29 +116,29 @@ class Disk:
         return lost
 
     def snapshot(self) -> Durable:
-        """A copy of what is flushed: a backup, or what an old disk will bring back."""
+        """Return a copy of the flushed contents, for example to `restore` later."""
         return Durable(dict(self._durable.records), dict(self._durable.cells))
 
     def cell(self, name: str) -> bytes | None:
-        """The named value that is flushed now."""
+        """Return the flushed value of the local entry `name`, or None if there is none."""
         return self._durable.cells.get(name)
 
     def restore(self, durable: Durable) -> None:
-        """Another disk (an older copy, or an empty one) stands in its place. Only while no process uses it."""
+        """Replace the disk's contents with a copy of `durable`. No process may be using the disk."""
         self._forget()
         self._loaded = False
         self._lately.clear()
         self._durable = Durable(dict(durable.records), dict(durable.cells))
 
     def fill(self) -> None:
-        """From now on it takes nothing more, except what replaces or frees as much."""
+        """Make the disk full, so that any write that increases the stored size fails."""
         self.room_bytes = 0
 
     def free(self) -> None:
-        """There is room again."""
+        """Give the disk unlimited free space again."""
         self.room_bytes = None
 
-    # -- inside ---------------------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------------------
 
     def _forget(self) -> None:
         self._life += 1
@@ -164,7 +177,7 @@ class Disk:
         return PersistFailed(effect.id, "the disk is full")
 
     def _apply(self, writes: Iterable[Write]) -> bool:
-        """All of the writes or, when there is no room, none."""
+        """Apply all writes and return True, or apply none and return False if they do not fit."""
         if self.room_bytes is None:
             self._durable.apply(writes)
             return True
@@ -179,7 +192,7 @@ class Disk:
 
 
 def size_of(durable: Durable) -> int:
-    """How much it takes on a disk, in bytes, more or less."""
+    """Return the approximate disk usage of the records and local entries, in bytes."""
     records = sum(
         len(slot) + len(record.payload) + len(record.signature)
         for (_, slot), record in durable.records.items()

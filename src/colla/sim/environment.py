@@ -1,8 +1,9 @@
-"""The execution environments of one computer, and what their replicas do: the truth about what runs.
+"""Simulated execution environments: the ground truth about which replicas run on a host.
 
-Replicas start in their own time and may fail to, crash, hang, flap or never listen, as a `Behaviour` says. They go on
-when the agents' process dies, or an environment's program, and are found again by a survey; they die with the power of
-the computer. Whoever asks whether a service *is there* asks here, not the agents.
+A `ReplicaBehavior` decides how long replicas take to start and whether they fail to launch, crash, hang, flap
+or never listen. Replicas survive the death of the node process or of an environment program and are found
+again by a survey. They end when the host loses power. Checkers ask this module, not the agents, whether a
+service is available.
 """
 
 from __future__ import annotations
@@ -31,54 +32,58 @@ from colla.model.service import SignedSpecification
 from colla.sim.world import World
 
 HEALTH_FAILURES_MAX = 3
-"""As many failed checks make a replica unhealthy."""
+"""The number of failed health checks after which a replica is unhealthy."""
 
 
 class Behaviour(msgspec.Struct, frozen=True):
-    """What replicas do. Times in seconds; `crash_after_s` and the like count from when one is ready, each time anew."""
+    """The timing and the faults of simulated replicas.
+
+    All times are in seconds. `crash_after_s`, `hang_after_s` and `flap_s` count from the moment a replica
+    becomes ready, and apply again after every launch.
+    """
 
     prepare_s: float = 0.05
     ready_s: float = 0.25
     stop_s: float = 0.05
     jitter: float = 0.5
-    """Times are longer by up to this share, at random."""
+    """Preparation, startup and stop times are extended by a random fraction of at most this value."""
     fails_to_launch: str = ""
-    """Why launching fails, if it does."""
+    """The error message with which launches fail, or "" if they succeed."""
     fails_share: float = 1.0
-    """Of the launches, if launching fails at all."""
+    """The probability that a launch fails, if `launch_error` is set."""
     never_listens: bool = False
     ignores_stop: bool = False
-    """Does not end by itself: is killed when the grace is over."""
+    """Whether the replica ignores the stop signal and is killed at the end of the grace period."""
     crash_after_s: float | None = None
     hang_after_s: float | None = None
     flap_s: tuple[float, float] | None = None
-    """Answers for so long, then hangs for so long, again and again."""
+    """The seconds of serving and the seconds of hanging, repeated for as long as the replica runs."""
 
 
 WELL_BEHAVED = Behaviour()
 SLOW_TO_START = Behaviour(prepare_s=4.0, ready_s=15.0)
 CRASHES = Behaviour(crash_after_s=3.0)
-"""Each time it is started: a crash loop."""
+"""A crash loop: the replica exits shortly after every start."""
 HANGS = Behaviour(hang_after_s=5.0)
 FLAPS = Behaviour(flap_s=(20.0, 40.0))
-"""Sick for longer than health checks need to tell, then sound again."""
+"""The replica repeatedly hangs for long enough to fail its health checks, and then recovers."""
 STUBBORN = Behaviour(ignores_stop=True)
 
 
 @dataclass(slots=True, eq=False)
 class Running:
-    """One replica. It serves when it is `listening` and not `hanging`."""
+    """A simulated replica. It serves requests while it is `listening` and not `hanging`."""
 
     replica: ReplicaId
     service: ServiceId
     specification: SignedSpecification
     secrets: dict[str, str]
-    """As its program reads them in its environment."""
+    """The secrets as the program would read them from its environment variables."""
     launched: bool = False
     listening: bool = False
     hanging: bool = False
     hangs: int = 0
-    """How often it has begun to hang."""
+    """How many times the replica has started to hang."""
     told_unhealthy: bool = False
     stopping: bool = False
 
@@ -88,16 +93,22 @@ class Running:
 
 
 class Environment:
-    """All environments of one computer together. `tell` reaches the agents' process, if one runs."""
+    """All execution environments of one simulated host.
+
+    `post_event` delivers events to the node process, if one is running.
+    """
 
     def __init__(self, world: World, rng: Random, tell: Callable[[Event], None]) -> None:
         self.behaviour = WELL_BEHAVED
         self.behaviours: dict[str, Behaviour] = {}
-        """Of the replicas of a service, by its name; else `behaviour` holds."""
+        """Overrides of `behavior`, by service name."""
         self.replicas: dict[ReplicaId, Running] = {}
         self.launches = 0
         self.attached = True
-        """Whether the environments' programs are there: without them nothing can be asked, and nothing is told."""
+        """Whether the environment programs are attached.
+
+        While they are not, effects fail and no events are posted.
+        """
         self._world = world
         self._rng = rng
         self._tell = tell
@@ -105,7 +116,11 @@ class Environment:
     # -- effects --------------------------------------------------------------------------------------------
 
     def launch(self, effect: LaunchReplica, has_object: bool, done: Callable[[Event], None]) -> None:
-        """Start a replica; idempotent by its id."""
+        """Start a replica and call `done` with the outcome. Launching the same replica ID again is
+        idempotent.
+
+        The launch of a new replica fails unless `has_object` says that the service's object is on this host.
+        """
         if not self.attached:
             done(LaunchFailed(effect.id, effect.replica, "the environment is not available here"))
             return
@@ -144,7 +159,7 @@ class Environment:
         done(ReplicaLaunched(effect.id, effect.replica))
 
     def stop(self, effect: StopReplica, done: Callable[[Event], None]) -> None:
-        """End a replica; unknown ones are stopped already."""
+        """Stop a replica and call `done` with the outcome. An unknown replica counts as already stopped."""
         if not self.attached:
             done(StopFailed(effect.id, effect.replica, "the environment is not available here"))
             return
@@ -164,7 +179,9 @@ class Environment:
         done(ReplicaStopped(effect.id, effect.replica))
 
     def survey(self, effect: SurveyReplicas, done: Callable[[Event], None]) -> None:
-        """List what runs."""
+        """Call `done` with the list of replicas on this host, which is empty while the environments are
+        detached.
+        """
         found = tuple(
             SurveyedReplica(
                 running.replica, running.service, running.specification.version, running.listening
@@ -174,7 +191,7 @@ class Environment:
         )
         self._world.after(0.01, done, ReplicasSurveyed(effect.id, found))
 
-    # -- the life of a replica ------------------------------------------------------------------------------
+    # -- replica lifecycle ----------------------------------------------------------------------------------
 
     def _behaviour(self, running: Running) -> Behaviour:
         return self.behaviours.get(running.specification.name, self.behaviour)
@@ -199,7 +216,7 @@ class Environment:
             self._world.after(behaviour.flap_s[0], self._flap, running, behaviour.flap_s)
 
     def _flap(self, running: Running, flap_s: tuple[float, float]) -> None:
-        """Sound and ill alternately, as long as it runs."""
+        """Alternate between serving and hanging for as long as the replica runs."""
         if not self._runs(running):
             return
         if running.hanging:
@@ -221,10 +238,10 @@ class Environment:
             del self.replicas[running.replica]
             self._say(ReplicaExited(running.replica, why))
 
-    # -- what happens to replicas ---------------------------------------------------------------------------
+    # -- queries and faults ---------------------------------------------------------------------------------
 
     def of(self, service: ServiceId) -> list[Running]:
-        """The replicas of a service that run here and are not being stopped."""
+        """Return the service's replicas on this host, excluding those that are being stopped."""
         return [
             running
             for running in self.replicas.values()
@@ -232,17 +249,17 @@ class Environment:
         ]
 
     def crash(self, service: ServiceId) -> None:
-        """The replicas of a service end by themselves."""
+        """Make the service's replicas on this host exit with an error."""
         for running in self.of(service):
             self._exit(running, "exit status 1")
 
     def hang(self, service: ServiceId) -> None:
-        """They still run but answer nobody."""
+        """Make the service's replicas on this host stop responding without exiting."""
         for running in self.of(service):
             self._hang(running)
 
     def recover(self, service: ServiceId) -> None:
-        """They answer again."""
+        """Make the service's hanging replicas on this host respond again."""
         for running in self.of(service):
             self._recover(running)
 
@@ -267,5 +284,5 @@ class Environment:
             self._say(ReplicaUnhealthy(running.replica, "no answer to GET / in time"))
 
     def power_off(self) -> None:
-        """Everything is gone."""
+        """Drop all replicas without posting any event, as a power loss would."""
         self.replicas.clear()

@@ -1,12 +1,14 @@
-"""A simulated group: founded and joined as in reality, with what scenarios do to it in words of their own.
+"""A simulated group of nodes, with helpers to join hosts, deploy services and inject faults.
 
     group = SimGroup(seed=3, election=Election.HASHING)
     group.grow(5)
     web = group.deploy("web", replicas=3)
-    group.crash(group.master_of(web))
-    group.until(lambda: group.running(web) == 3, within_s=8)
+    group.crash(group.get_master(web))
+    group.run_until(lambda: group.count_serving(web) == 3, within_s=8)
 
-`gather` makes a group that exists already instead: it is there at once, however large. Computers are named `n0`, `n1`, … in the order in which they came. Times are virtual seconds.
+`grow` runs the real join protocol. `populate_group` skips it by writing the membership records directly to
+the disks, which is fast for any group size. Hosts are named `n0`, `n1`, ... in order of creation. All times
+are virtual seconds.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from colla.sim.network import HOME, Home, Line, Network, OneWay, Partition, Rule
 from colla.sim.world import Clock, World
 
 KIND = "static"
-"""The environment of all services here."""
+"""The execution environment that all simulated services use."""
 OBJECT_BYTES = 200_000
 ANSWER_WITHIN_S = 40.0
 STORY_LINE_CHARS_MAX = 240
@@ -46,16 +48,16 @@ DRIFT_PPM_MAX = 50.0
 WALL_ERROR_S_MAX = 2.0
 TICKET_EXPIRY_S = 7 * 24 * 3600.0
 PEERS_KNOWN = 4
-"""Every computer of a group that exists already begins with the addresses of so many others; it learns the rest from them."""
+"""The number of peers whose addresses `populate_group` gives each host. It learns the others from them."""
 GIVES = gives_all(cpus=4.0, memory_bytes=8 << 30, disk_bytes=10 << 30, environments=(KIND,))
 
 
 class Failed(AssertionError):
-    """A scenario did not go as it must. The text says how to see it again."""
+    """A simulation did not reach the expected state. The message includes the seed and the replay command."""
 
 
 class Person(msgspec.Struct, frozen=True):
-    """A member."""
+    """A member of a simulated group, with the member's secret key."""
 
     name: str
     secret: SecretKey
@@ -66,7 +68,10 @@ class Person(msgspec.Struct, frozen=True):
 
 
 class CrashAtEffect(Observer):
-    """A crash between two effects: of which computer, is known once it has happened."""
+    """An observer that crashes a node between two effects (see `SimGroup.crash_at_effect`).
+
+    `host` is the host that crashed, or None until the crash has happened.
+    """
 
     def __init__(
         self, number: int, power: bool, begin: Callable[[Event], bool], effect: Callable[[Effect], bool]
@@ -105,7 +110,10 @@ class CrashAtEffect(Observer):
 
 
 class SimGroup:
-    """See the module's docstring."""
+    """A simulated group: its virtual time, network, hosts and members.
+
+    It starts with the founding host `n0`.
+    """
 
     def __init__(
         self,
@@ -116,7 +124,10 @@ class SimGroup:
         line: Line = HOME,
         replay: str = "",
     ) -> None:
-        """`replay` is the command that runs the same again, for messages of failures."""
+        """Create the group and start its founding host.
+
+        `replay_command` is the shell command that reproduces the run. It is printed in failure messages.
+        """
         self.world = World(seed)
         self.network = Network(self.world)
         self.config = config
@@ -132,7 +143,7 @@ class SimGroup:
         self._rng = self.world.random("group")
         self.group = self._found(election)
 
-    # -- growing --------------------------------------------------------------------------------------------
+    # -- adding hosts ---------------------------------------------------------------------------------------
 
     def _found(self, election: Election) -> GroupId:
         person, node = self._person("m0"), self._key("node/n0")
@@ -148,7 +159,10 @@ class SimGroup:
         return founded.group
 
     def grow(self, count: int, contributions: Sequence[Contribution] | None = None) -> list[Computer]:
-        """Let computers of one new member each join until there are `count`; returns the new ones."""
+        """Join new hosts, each owned by a new member, until the group has `count`, and return the new ones.
+
+        `contributions` is indexed by host number, so it also has entries for the existing hosts.
+        """
         new = []
         while len(self.computers) < count:
             number = len(self.computers)
@@ -164,7 +178,7 @@ class SimGroup:
         within_s: float = 30.0,
         home: Home | None = None,
     ) -> Computer:
-        """Invite a new member and let one computer join (from that home); waits until it belongs."""
+        """Invite a new member, start a host for it (behind `site`, if given), and run until it has joined."""
         ticket = self.invite(inviter)
         computer = self.prepare_join(ticket, contribution, line)
         if home is not None:
@@ -174,14 +188,14 @@ class SimGroup:
         return computer
 
     def join_own(self, first: Computer, within_s: float = 30.0) -> Computer:
-        """Let one more computer of the member who owns `first` join; waits until it belongs."""
+        """Add another host for the member who owns `first`, and run until it has joined."""
         computer = self.prepare_join(self.invite(first, own_computer=True), person=self.owner(first))
         computer.start()
         self.until(lambda: self.joined(computer), within_s, what=f"{computer.name} joined")
         return computer
 
     def invite(self, inviter: Computer | None = None, *, own_computer: bool = False) -> str:
-        """Make a ticket at a node (the first that runs)."""
+        """Create an invite on `inviter` (by default the first host that is up) and return its join token."""
         issued = self.answer(inviter or self.first_up(), InvitePerson(own_computer))
         assert isinstance(issued, TicketIssued), issued
         return issued.text
@@ -194,7 +208,10 @@ class SimGroup:
         person: Person | None = None,
         name: str = "",
     ) -> Computer:
-        """A computer of a new member (or of `person`) with a ticket in its settings; joins when it is started."""
+        """Create a host that will join with the given token when it is started.
+
+        The host belongs to `member`, or to a new member if that is None.
+        """
         text = read_ticket(ticket)
         number = len(self.computers)
         name = name or f"n{number}"
@@ -209,7 +226,7 @@ class SimGroup:
         return computer
 
     def newcomer(self) -> Computer:
-        """A computer of a new member, off and without a ticket (`gather` admits it)."""
+        """Create a host for a new member without starting or admitting it. `populate_group` admits it."""
         number = len(self.computers)
         name = f"n{number}"
         person = self._person(f"m{number}")
@@ -219,7 +236,7 @@ class SimGroup:
         return computer
 
     def joined(self, computer: Computer) -> bool:
-        """Whether the node knows that it belongs."""
+        """Return whether the host's node is running and its own records list it as part of the group."""
         return computer.runs and computer.core.membership.node(computer.node) is not None
 
     def _person(self, name: str) -> Person:
@@ -256,21 +273,21 @@ class SimGroup:
         self._by_node[identity.node] = computer
         return computer
 
-    # -- finding --------------------------------------------------------------------------------------------
+    # -- looking up hosts -----------------------------------------------------------------------------------
 
     def __getitem__(self, number: int) -> Computer:
         return self.computers[number]
 
     def of(self, node: NodeId) -> Computer:
-        """The computer of a node."""
+        """Return the host of the node with this ID."""
         return self._by_node[node]
 
     def up(self) -> list[Computer]:
-        """The computers whose nodes run and can do something now."""
+        """Return the hosts whose node process is running and neither stalled nor suspended."""
         return [computer for computer in self.computers if computer.up]
 
     def first_up(self) -> Computer:
-        """The first computer that is up and belongs to the group."""
+        """Return the first host that is up and has joined the group."""
         return next(computer for computer in self.up() if self.joined(computer))
 
     def owner(self, computer: Computer) -> Person:
@@ -279,22 +296,33 @@ class SimGroup:
     # -- time -----------------------------------------------------------------------------------------------
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time by `seconds`."""
         self.world.run(seconds)
 
     def until(self, condition: Callable[[], bool], within_s: float, what: str = "the condition") -> float:
-        """Let time pass until the condition holds; how long it took. Raises `Failed` when it takes too long."""
+        """Advance virtual time until `condition` returns True, and return the seconds that passed.
+
+        Raises:
+            SimulationFailedError: The condition did not hold within `within_s` seconds. The message quotes
+                `description`.
+        """
         took_s = self.world.run_until(condition, within_s)
         if took_s is None:
             self.fail(f"not within {within_s:g} s: {what}")
         return took_s
 
     def fail(self, why: str, computers: Iterable[Computer] | None = None) -> NoReturn:
-        """Raise `Failed` with the seed, the command that replays it and the stories of the nodes concerned."""
+        """Raise `SimulationFailedError` with the seed, the replay command and the history of `hosts`
+        (default: all).
+        """
         raise Failed(self.describe(why, list(self.computers if computers is None else computers)))
 
     def describe(self, why: str, computers: Sequence[Computer], lines_max: int = 60) -> str:
-        """A failure in words."""
+        """Return a failure report with `reason`, the seed, the replay command and each host's recent node
+        events.
+
+        For the first three hosts, the report includes the last `lines_max` lines of the core's history.
+        """
         parts = [f"{why}\nat {self.world.now_s:.3f} s, seed {self.world.seed}; replay: {self.replay or '-'}"]
         for computer in computers:
             how = "up" if computer.up else ("asleep" if computer.asleep else "down")
@@ -309,7 +337,9 @@ class SimGroup:
         return "\n".join(parts)
 
     def _readable(self, line: str) -> str:
-        """A line of a story with names in place of keys."""
+        """Return a history line with node and service IDs replaced by names, truncated to the maximum
+        length.
+        """
         for computer in self.computers:
             line = line.replace(repr(computer.node), computer.name)
         for service, name in self.services.items():
@@ -319,7 +349,11 @@ class SimGroup:
     # -- requests -------------------------------------------------------------------------------------------
 
     def answer(self, computer: Computer, request: Request, within_s: float = ANSWER_WITHIN_S) -> object:
-        """Ask a node and wait for its answer, which may be a `Refusal`."""
+        """Submit a request to a host, run until it responds, and return the response, which may be an error.
+
+        Raises:
+            SimulationFailedError: There was no response within `within_s` virtual seconds.
+        """
         asked = computer.ask(request)
         self.until(lambda: asked.answered, within_s, what=f"{computer.name} answers {type(request).__name__}")
         return asked.result
@@ -327,7 +361,7 @@ class SimGroup:
     def specification(
         self, name: str, computer: Computer, object_bytes: int = OBJECT_BYTES
     ) -> SignedSpecification:
-        """A service of the owner of this computer."""
+        """Return a minimal specification for a service called `name` that belongs to the host's owner."""
         return SignedSpecification(
             name=name,
             owner=self.owner(computer).id,
@@ -345,7 +379,7 @@ class SimGroup:
         object_bytes: int = OBJECT_BYTES,
         active: bool = True,
     ) -> CreateService:
-        """The request to create a service."""
+        """Return a request that creates a minimal service called `name` for the host's owner."""
         return CreateService(self.specification(name, computer, object_bytes), replicas, active)
 
     def deploy(
@@ -357,7 +391,11 @@ class SimGroup:
         active: bool = True,
         keeps: Keeps | None = None,
     ) -> ServiceId:
-        """Put the object, have it copied, create and activate the service; returns when that is acknowledged."""
+        """Store and replicate a service's object, create the service, and return its ID once acknowledged.
+
+        The request is made on the host `at`, by default the first one that is up. Replicas may not be running
+        yet when this returns.
+        """
         computer = at or self.first_up()
         specification = msgspec.structs.replace(self.specification(name, computer, object_bytes), keeps=keeps)
         creation = CreateService(specification, replicas, active)
@@ -381,12 +419,12 @@ class SimGroup:
     # -- faults ---------------------------------------------------------------------------------------------
 
     def crash(self, *computers: Computer) -> None:
-        """Pull the plugs."""
+        """Power off the hosts."""
         for computer in computers:
             computer.power_off()
 
     def restart(self, *computers: Computer) -> None:
-        """Switch on, or start the node again."""
+        """Power on the hosts if necessary, and start their node processes."""
         for computer in computers:
             computer.start()
 
@@ -398,37 +436,46 @@ class SimGroup:
         begin: Callable[[Event], bool] | None = None,
         effect: Callable[[Effect], bool] | None = None,
     ) -> CrashAtEffect:
-        """Let the first node that hears of such an event, or is about to carry out such an effect, die before the
-        `number`-th effect from there on.
+        """Arrange for one node to crash between two effects, and return the trigger.
+
+        The victim is the first node that receives an event matching `on_event` or emits an effect matching
+        `effect`.
+
+        Args:
+            number: How many effects the victim still performs before it crashes.
+            power: Whether the host loses power. Otherwise only the node process is killed.
         """
         crash = CrashAtEffect(number, power, begin or (lambda event: False), effect or (lambda effect: False))
         self.observers.append(crash)
         return crash
 
     def partition(self, *sides: Iterable[Computer]) -> Rule:
-        """Cut the sides from each other; computers of no side reach everybody."""
+        """Partition the network between the sides and return the rule.
+
+        Unlisted hosts still reach every host.
+        """
         return self.network.add(Partition(*([computer.name for computer in side] for side in sides)))
 
     def one_way(self, sources: Iterable[Computer], targets: Iterable[Computer]) -> Rule:
-        """Nothing gets from the sources to the targets any more."""
+        """Drop all packets from `sources` to `targets`, but not the reverse, and return the rule."""
         return self.network.add(OneWay([one.name for one in sources], [one.name for one in targets]))
 
     def heal(self) -> None:
-        """All wires work again."""
+        """Remove all network fault rules."""
         self.network.heal()
 
-    # -- the truth ------------------------------------------------------------------------------------------
+    # -- ground truth ---------------------------------------------------------------------------------------
 
     def running_on(self, service: ServiceId) -> list[Computer]:
-        """Where a replica of the service answers now."""
+        """Return the hosts on which a replica of the service can answer requests now."""
         return [computer for computer in self.computers if computer.serves(service)]
 
     def running(self, service: ServiceId) -> int:
-        """How many replicas answer now."""
+        """Return the number of hosts on which a replica of the service can answer requests now."""
         return len(self.running_on(service))
 
     def masters(self, service: ServiceId) -> list[Computer]:
-        """Whose dispatchers master the service, by their own account."""
+        """Return the hosts that are up and whose dispatchers consider themselves master of the service."""
         return [
             computer
             for computer in self.up()
@@ -437,23 +484,30 @@ class SimGroup:
         ]
 
     def master_of(self, service: ServiceId) -> Computer:
-        """The master with the highest ballot. Raises `Failed` when there is none."""
+        """Return the service's master with the highest ballot.
+
+        Raises `SimulationFailedError` if it has none.
+        """
         masters = self.masters(service)
         if not masters:
             self.fail(f"nobody masters {self.services.get(service, service.hex())}")
         return max(masters, key=lambda one: one.core.dispatcher.ballot_of(service) or NO_BALLOT)
 
     def catalogues(self) -> list[bytes]:
-        """The different catalogues that the nodes that are up hold."""
+        """Return the distinct catalog fingerprints of the hosts that are up.
+
+        A single one means that they agree.
+        """
         found = [computer.core.catalogue.fingerprint() for computer in self.up()]
         return list(dict.fromkeys(found))
 
 
 def gather(group: SimGroup, count: int) -> None:
-    """Let a group of one have `count` computers, each of a member of its own. All are off when this returns.
+    """Grow a one-host group to `count` hosts without simulating the join protocol.
 
-    What joining would have written stands on every disk, signed as it would have been, so that a group need not spend its
-    simulation on joining. The founder's node admitted everybody; every computer knows the addresses of a few.
+    Each new host belongs to a new member. The signed records that joining through the founder would have
+    produced are written directly to every disk, and each host gets the addresses of a few peers. No node is
+    running when this returns.
     """
     founder = group.computers[0]
     founder.power_off()
@@ -473,7 +527,7 @@ def gather(group: SimGroup, count: int) -> None:
 
 
 class Admissions:
-    """The membership records of the founder's node."""
+    """Builds the membership records that the founder's node would write when admitting hosts."""
 
     def __init__(self, group: SimGroup, founder: Computer) -> None:
         self._group = group
@@ -486,7 +540,7 @@ class Admissions:
         self._number = max(record.number for record in records)
 
     def admit(self, computer: Computer) -> None:
-        """Invite the computer's owner, and let it in."""
+        """Append the records that invite the host's owner and admit the host."""
         founder, group = self._founder, self._group
         ticket = SecretKey(group.world.random(f"ticket/{computer.name}").randbytes(32))
         person = group.owner(computer)
@@ -505,10 +559,10 @@ class Admissions:
         self._signed.append(sign_record(self._group.group, secret, payload).signed)
 
     def writes(self) -> tuple[Write, ...]:
-        """What puts them on a disk."""
+        """Return the writes that store all membership records on a disk."""
         return tuple(StoreRecord(TOPIC_MEMBERSHIP, slot_of(signed), signed) for signed in self._signed)
 
     def own_log(self) -> Write:
-        """What lets the founder's node go on with its log."""
+        """Return the write that lets the founder's node continue its log after the appended records."""
         own = OwnLog(LogId(self._log.id), number=self._number, confirmed=self._number)
         return own.cell(TOPIC_MEMBERSHIP)

@@ -1,22 +1,29 @@
-"""What lies between computers: lines, the routers of homes, faults of the wires, and the links that nodes make over them.
+"""The simulated network: host connections, NAT routers, injected faults, and the links between nodes.
 
-**Lines.** All that leaves a line waits for what left before it: messages and objects alike.
+**Connections.** A `NetworkProfile` gives a connection's delay, loss and bandwidth. Messages and object
+transfers share one FIFO upload queue.
 
-**Homes.** Computers behind one router share its line and its public address, and it lets in only answers. What routers do
-(RFC 4787): one that *keeps* ports (endpoint-independent mapping, address- and port-dependent filtering) shows a computer at the
-same address to everybody, and lets packets in from whom the computer sent one to within `MAPPING_S`. A *symmetric* one draws
-another port for everybody it sends to: nobody can use the address that somebody else saw. One that *forwards* a port lets
-everybody in. None leads out and in again (no hairpin); within a home computers reach each other at their inner addresses, as
-on a LAN. A router matters when a link is made; once it stands, its keep-alives hold the way open.
+**Sites.** Hosts behind one NAT router share its connection and public IP address. There are three router
+types (RFC 4787):
+- A port-preserving router (endpoint-independent mapping, address- and port-dependent filtering) shows a host
+  at the same address to all peers. It admits packets from peers that the host contacted within
+  `NAT_MAPPING_TIMEOUT_S`.
+- A symmetric router allocates a new port per peer, so an address observed by one peer is useless to another.
+- A port-forwarding router admits all packets.
 
-**Rules** are faults: they may cut a direction between two computers, and they may pass a verdict on each parcel. They compose: a
-parcel gets through when all rules let it.
+No router supports hairpinning; hosts at one site reach each other at their private addresses. NAT matters
+only when a link is set up, because keep-alives then hold the mapping open.
 
-**Links** are as `node/links` makes them of iroh's connections: agreed on by both ends, they carry frames, in order and reliably
-while they live, and datagrams, which may be lost. `send` dials by itself at the addresses noted. What is true of iroh is true
-here: lost frames are sent again; a cut shorter than `IDLE_TIMEOUT_S` only delays them; an end that hears nothing for so long
-closes without a word; the death of a process or computer is told to nobody; a process that comes back replaces its old links.
-`LinkOpened` and `LinkClosed` alternate for each peer. Frames under way are lost with their link.
+**Rules** inject faults. A rule can block one direction between two hosts, or drop, delay or duplicate single
+packets. A packet is delivered only if all rules allow it.
+
+**Links** model what `node/links` builds on iroh's QUIC connections. Both ends agree on a link. It carries
+frames reliably and in order while it lives, and datagrams unreliably. `send` dials the known addresses when
+needed. As with iroh:
+- Lost frames are retransmitted, and a partition shorter than `IDLE_TIMEOUT_S` only delays them.
+- An end that receives nothing for that long closes silently. The death of a process or host is not signaled.
+- A restarted process replaces its old links. Frames in flight are lost with their link.
+- `LinkOpened` and `LinkClosed` alternate for each peer.
 """
 
 from __future__ import annotations
@@ -34,46 +41,58 @@ from colla.sim.world import World
 
 RETRANSMIT_FIRST_S = 0.05
 RETRANSMIT_MAX_S = 2.0
-"""A lost frame is sent again after so long, doubled each time (QUIC's probe timeout on a short path)."""
+"""The upper bound of the retransmission timeout, which starts at `RETRANSMIT_FIRST_S` and doubles (QUIC's
+probe timeout on a short path).
+"""
 QUEUE_S_MAX = 1.0
-"""A datagram that would wait longer than this for its turn on a line is dropped, as routers drop."""
+"""A datagram that would wait longer than this in the upload queue is dropped, as a router would drop it."""
 PACKET_BYTES = 50
-"""What IP, UDP and QUIC add to what is sent."""
+"""The size of the IP, UDP and QUIC headers of one packet."""
 
 MAPPING_S = 30.0
-"""A router remembers an unanswered packet so long (Linux's default for UDP; the RFC asks for two minutes)."""
+"""How long a router keeps the mapping of an unanswered packet (Linux's default for UDP; RFC 4787 asks for two
+minutes).
+"""
 MAPPINGS_MAX = 1024
-"""The oldest are forgotten beyond this, as small routers do."""
+"""The size of a router's mapping table. As in small routers, the oldest mapping is evicted first."""
 PORT = 4000
 
 IDLE_TIMEOUT_S = 30.0
-"""iroh's own, which cannot be changed."""
+"""iroh's idle timeout, which is not configurable."""
 DIAL_TIMEOUT_S = 5.0
 KNOCKS_S = (0.0, 1.0, 3.0)
-"""When the first packet of a dial is sent, and sent again."""
+"""When the handshake packet is sent and retransmitted, in seconds after a dial starts."""
 SLOW_DIAL_S = 0.3
-"""A dial that takes longer is told: perhaps a router stands in between."""
+"""A dial that takes longer than this is reported to the core, because NAT may be blocking it."""
 REDIAL_PAUSE_S = 1.0
 LINK_IDLE_S = 30.0
 STRANGER_S = 10.0
-"""A peer that is not accepted within this time is sent away."""
+"""The link to a peer is closed unless the core accepts the peer within this time."""
 WINDOW_BYTES = 12_000
-"""So much leaves before anything is acknowledged (RFC 9002, section 7.2: ten packets), also after a cut."""
+"""The initial congestion window (RFC 9002, section 7.2: ten packets).
+
+It also applies after a partition heals.
+"""
 FRAMES_WAITING_MAX = 4096
 DATAGRAMS_WAITING_MAX = 16
 ADDRESSES_MAX = 16
 RELAY_PREFIX = "relay:"
-"""Marks an address that is the URL of a relay, as in the node's links."""
+"""The prefix of an address that is a relay URL, as in `node/links`."""
 GO_DIRECT_AFTER_S = 0.3
-"""A relayed link of two computers that can meet becomes direct so soon."""
+"""How soon a relayed link becomes direct if hole punching between its hosts is possible."""
 REPLACED = "a newer link took its place"
 
 
-# -- lines and homes ------------------------------------------------------------------------------------------
+# -- connections and sites
+# ------------------------------------------------------------------------------------
 
 
 class Line(msgspec.Struct, frozen=True):
-    """A computer's way to the others: one-way delay of its own part, mean of the jitter, loss, rates."""
+    """The quality of one host's or site's internet connection.
+
+    `delay_s` (one way), `jitter_s` (a mean) and `loss` (a probability) are summed over the two connections
+    that a packet crosses. Bandwidths are in bytes per second.
+    """
 
     delay_s: float = 0.008
     jitter_s: float = 0.002
@@ -82,7 +101,7 @@ class Line(msgspec.Struct, frozen=True):
     download_bytes_s: float = 12_500_000.0
 
     def losing(self, loss: float) -> Line:
-        """The same line with that share of packets lost at random."""
+        """Return a copy of this profile that loses packets with probability `loss`."""
         return msgspec.structs.replace(self, loss=loss)
 
 
@@ -91,7 +110,7 @@ HOME = Line()
 
 
 class Nat(StrEnum):
-    """What a home's router does with packets from outside."""
+    """How a NAT router treats inbound packets: port forwarding, port-preserving NAT or symmetric NAT."""
 
     FORWARDING = "forwarding"
     KEEPING = "keeping"
@@ -99,22 +118,25 @@ class Nat(StrEnum):
 
 
 class Home:
-    """One home. Made by `Network.build_home`."""
+    """A LAN behind one NAT router. Create it with `SimNetwork.create_site`."""
 
     def __init__(self, number: int, nat: Nat, line: Line = HOME) -> None:
         self.number = number
         self.nat = nat
         self.line = line
         self.inner: dict[str, str] = {}
-        """Of each computer that lives here, its address at home."""
+        """The private address of each host at the site, by host name."""
         self.outer: dict[str, str] = {}
-        """Where everybody outside sees them; empty behind a symmetric router."""
+        """The public address of each host, by host name. It is "" behind a symmetric router."""
         self._sent_s: dict[tuple[str, str], float] = {}
         self._drawn = 0
         self._moved_in = 0
 
     def move_in(self, name: str) -> tuple[str, str]:
-        """A computer moves in; its inner address, and the one at which others see it (empty: each another one)."""
+        """Add a host to the site and return its private and public addresses.
+
+        The public address is "" behind a symmetric router, because each peer sees a different one.
+        """
         self._moved_in += 1
         number = self._moved_in
         self.outer[name] = "" if self.nat is Nat.SYMMETRIC else f"{self._public_ip()}:{PORT + number}"
@@ -122,23 +144,26 @@ class Home:
         return self.inner[name], self.outer[name]
 
     def move_out(self, name: str) -> tuple[str, str]:
-        """The computer moves out; the two addresses that it had."""
+        """Remove a host from the site and return the private and public addresses that it had."""
         return self.inner.pop(name), self.outer.pop(name)
 
     def draw_address(self) -> str:
-        """Where one more peer sees a computer of a symmetric router."""
+        """Return a public address with a new port, as a symmetric router allocates for each peer."""
         self._drawn += 1
         return f"{self._public_ip()}:{20_000 + self._drawn % 40_000}"
 
     def sent(self, inner: str, outer: str, now_s: float) -> None:
-        """A packet of the computer `inner` leaves for `outer`."""
+        """Create or refresh the NAT mapping for a packet from `inside_host` to `outside_host`."""
         self._sent_s.pop((inner, outer), None)
         self._sent_s[inner, outer] = now_s
         if len(self._sent_s) > MAPPINGS_MAX:
             del self._sent_s[next(iter(self._sent_s))]
 
     def lets_in(self, inner: str, outer: str, outer_port_known: bool, now_s: float) -> bool:
-        """Whether a packet of `outer` gets to `inner`. `outer_port_known`: it comes from where `inner` sent to."""
+        """Return whether the router lets a packet from `outside_host` through to `inside_host`.
+
+        `source_port_known` says whether the packet comes from the port that `inside_host` sent to.
+        """
         if self.nat is Nat.FORWARDING:
             return True
         if self.nat is Nat.SYMMETRIC or not outer_port_known:
@@ -153,9 +178,10 @@ class Home:
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What a rule does with a parcel: `copies` of it arrive (0: it is dropped), each so much later.
+    """A rule's decision about one packet.
 
-    Unless `in_order`, it may be overtaken by those behind it, even on one link.
+    `copies` of the packet arrive (0 drops it), each with an extra delay of `delay_s` seconds. If `in_order`
+    is False, later packets may overtake it, even on the same link.
     """
 
     copies: int = 1
@@ -168,7 +194,7 @@ DROP = Verdict(copies=0)
 
 
 class Parcel(msgspec.Struct, frozen=True):
-    """One frame or datagram on its way between two computers (by name)."""
+    """One frame or datagram in transit. `source` and `target` are host names."""
 
     source: str
     target: str
@@ -178,19 +204,28 @@ class Parcel(msgspec.Struct, frozen=True):
 
 
 class Rule:
-    """A fault of the network. The base lets everything pass."""
+    """The base class of injected network faults. It lets every packet pass."""
 
     def cuts(self, source: str, target: str) -> bool:
-        """Whether no packet gets from `source` to `target`. May depend on nothing but the two names."""
+        """Return whether all packets from host `source` to host `target` are blocked.
+
+        The result is cached, so it may depend only on the two names.
+        """
         return False
 
     def judge(self, parcel: Parcel) -> Verdict:
-        """What becomes of a parcel. Links do not repeat a frame that a rule drops: as if its link had broken."""
+        """Decide whether to drop, delay or duplicate a packet.
+
+        A frame that a rule drops is not retransmitted, as if its link had broken.
+        """
         return PASS
 
 
 class Partition(Rule):
-    """Computers of different sides do not reach each other; those of no side (bridges) reach everybody."""
+    """A network partition: hosts on different sides cannot reach each other.
+
+    Unlisted hosts reach every host.
+    """
 
     def __init__(self, *sides: Iterable[str]) -> None:
         self._side_of = {name: number for number, side in enumerate(sides) for name in side}
@@ -201,7 +236,9 @@ class Partition(Rule):
 
 
 class OneWay(Rule):
-    """Nothing gets from the sources to the targets; the other direction works."""
+    """An asymmetric partition: packets from `sources` to `targets` are blocked, and the reverse direction
+    works.
+    """
 
     def __init__(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         self._sources = tuple(sources)
@@ -212,7 +249,7 @@ class OneWay(Rule):
 
 
 class Losing(Rule):
-    """The parcels with messages of these kinds are dropped, or delayed, at most `count` of them."""
+    """A rule that applies `verdict` (by default a drop) to the first `count` messages of the given types."""
 
     def __init__(
         self,
@@ -223,7 +260,9 @@ class Losing(Rule):
         count: int = 1 << 62,
         verdict: Verdict = DROP,
     ) -> None:
-        """`sources`, `targets`: only parcels from and to these computers (empty: all)."""
+        """Create the rule. If `sources` or `targets` is not empty, only packets from or to those
+        hosts match.
+        """
         self.left = count
         self._kinds = kinds
         self._sources = tuple(sources)
@@ -241,11 +280,12 @@ class Losing(Rule):
         return self._verdict
 
 
-# -- wires ----------------------------------------------------------------------------------------------------
+# -- the network
+# ----------------------------------------------------------------------------------------------
 
 
 class Station(Protocol):
-    """A computer as the network sees it."""
+    """The part of a simulated host that the network uses."""
 
     name: str
     address: str
@@ -253,17 +293,17 @@ class Station(Protocol):
 
     @property
     def awake(self) -> bool:
-        """Whether power is on and it does not sleep: else packets to it are lost."""
+        """Whether the host is powered on and not suspended. Otherwise it receives no packets."""
         ...
 
     @property
     def links(self) -> SimLinks | None:
-        """The links of the process that runs there now."""
+        """The links of the host's node process, or None if no process is running."""
         ...
 
 
 class Uplink:
-    """The way out of one line: `free_s` is when all that was sent so far has left."""
+    """The upload queue of one connection. `free_s` is the virtual time at which it will be empty."""
 
     __slots__ = ("free_s",)
 
@@ -273,7 +313,7 @@ class Uplink:
 
 @dataclass(slots=True, eq=False)
 class Relay:
-    """A relay of a member. `guests`: who can be reached over it."""
+    """A relay server run by a member's node. `clients` are the nodes that can be reached through it."""
 
     url: str
     station: Station
@@ -283,21 +323,23 @@ class Relay:
 
 
 class Path(msgspec.Struct):
-    """What is true of packets from one computer to another until something changes. `jitter_s` is a mean."""
+    """The cached properties of the route from one host to another. `jitter_s` is a mean."""
 
     cut: bool
     delay_s: float
     jitter_s: float
     loss: float
     uplink: Uplink | None
-    """None on a LAN, where a switch leads from each to each."""
+    """The sender's upload queue, or None on a switched LAN, where packets do not queue."""
     upload_bytes_s: float
     bytes_s: float
-    """The narrower of the two lines."""
+    """The bottleneck bandwidth: the lower of the sender's upload rate and the receiver's download rate."""
 
 
 class Network:
-    """All wires, and the register of who listens where."""
+    """The simulated network: the address of every host, NAT sites, relays, fault rules and traffic
+    counters.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -315,18 +357,18 @@ class Network:
         self._inside: dict[str, Home] = {}
         self._homes_built = 0
         self.relays: dict[str, Relay] = {}
-        """The relays that run, by URL."""
+        """The running relays, by URL."""
         self._links: dict[int, Link] = {}
         self._serial = 0
 
-    # -- computers ------------------------------------------------------------------------------------------
+    # -- hosts ----------------------------------------------------------------------------------------------
 
     def plug_in(self, address: str, station: Station) -> None:
-        """From now on this computer is at the address."""
+        """Make a host reachable at `address`."""
         self._at[address] = station
 
     def unplug(self, address: str) -> None:
-        """Nobody is at the address any more."""
+        """Release `address`, so that no host is reachable at it."""
         self._at.pop(address, None)
 
     def at(self, address: str) -> Station | None:
@@ -335,23 +377,23 @@ class Network:
     # -- rules ----------------------------------------------------------------------------------------------
 
     def add(self, rule: Rule) -> Rule:
-        """Put a rule into force."""
+        """Activate a fault rule and return it."""
         self._rules.append(rule)
         self.changed()
         return rule
 
     def remove(self, rule: Rule) -> None:
-        """The rule holds no more."""
+        """Deactivate a fault rule."""
         self._rules.remove(rule)
         self.changed()
 
     def heal(self) -> None:
-        """No rule holds any more."""
+        """Deactivate all fault rules."""
         self._rules.clear()
         self.changed()
 
     def changed(self) -> None:
-        """Rules changed, or a computer went to sleep, woke up or died: links look whether they still hear."""
+        """Drop cached paths and recheck every link. Call this after a rule or a host's state has changed."""
         self._paths.clear()
         self._judges = [rule for rule in self._rules if type(rule).judge is not Rule.judge]
         for serial, link in list(self._links.items()):
@@ -363,7 +405,7 @@ class Network:
     # -- packets --------------------------------------------------------------------------------------------
 
     def path(self, source: Station, target: Station) -> Path:
-        """What packets from one computer to another meet."""
+        """Return the delay, loss, bandwidth and blocked state of the route from `source` to `target`."""
         pair = (source.name, target.name)
         path = self._paths.get(pair)
         if path is None:
@@ -391,7 +433,10 @@ class Network:
         )
 
     def is_open(self, source: Station, target: Station, via: Relay | None = None) -> bool:
-        """Whether packets get from one computer to the other now (over the relay `via`), but for random loss."""
+        """Return whether packets can get from `source` to `target` now, ignoring random loss and NAT.
+
+        If `via` is given, the packets go through that relay.
+        """
         if via is not None:
             relay = via.station
             works = via.runs and relay.links is not None
@@ -399,11 +444,14 @@ class Network:
         return source.awake and target.awake and not self.path(source, target).cut
 
     def connected(self, one: Station, other: Station) -> bool:
-        """Whether packets get through both ways."""
+        """Return whether packets can pass between the two hosts in both directions."""
         return self.is_open(one, other) and self.is_open(other, one)
 
     def judge(self, parcel: Parcel) -> Verdict:
-        """What the rules do with a parcel; delays add up, the fewest copies count unless some are added."""
+        """Return the combined verdict of all rules on a packet.
+
+        Any rule can drop the packet. Otherwise the delays add up and the highest number of copies applies.
+        """
         copies, delay_s, in_order = 1, 0.0, True
         for rule in self._judges:
             verdict = rule.judge(parcel)
@@ -416,25 +464,25 @@ class Network:
 
     @property
     def judges(self) -> bool:
-        """Whether any rule looks at parcels."""
+        """Whether any active rule inspects individual packets."""
         return bool(self._judges)
 
     def delay_s(self, source: Station, target: Station, via: Relay | None = None) -> float:
-        """How long one packet takes now."""
+        """Return a random one-way latency for one packet, in seconds."""
         if via is not None:
             return self.delay_s(source, via.station) + self.delay_s(via.station, target)
         path = self.path(source, target)
         return path.delay_s + (self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0)
 
     def is_lost(self, source: Station, target: Station, via: Relay | None = None) -> bool:
-        """Whether this one packet falls victim to random loss."""
+        """Decide at random, using the path's loss rate, whether one packet is lost."""
         if via is not None:
             return self.is_lost(source, via.station) or self.is_lost(via.station, target)
         loss = self.path(source, target).loss
         return loss > 0.0 and self._rng.random() < loss
 
     def reliable_delay_s(self, source: Station, target: Station, via: Relay | None = None) -> float:
-        """How long a frame takes that is sent again until it arrives."""
+        """Return a random one-way latency for one frame, in seconds, including retransmissions after loss."""
         total_s, again_s = self.delay_s(source, target, via), RETRANSMIT_FIRST_S
         while self.is_lost(source, target, via):
             total_s += again_s + self.delay_s(source, target, via)
@@ -444,7 +492,9 @@ class Network:
     def datagram_s(
         self, source: Station, target: Station, size_bytes: int, via: Relay | None = None
     ) -> float | None:
-        """Send a datagram: when it arrives, in seconds from now, or None when it is lost. One look at the path."""
+        """Queue a datagram on the sender's uplink, and return the seconds until it arrives, or None if it is
+        lost.
+        """
         if via is not None:
             left_s = self.upload_s(source, target, size_bytes, via)
             lost = left_s > QUEUE_S_MAX or self.is_lost(source, target, via)
@@ -459,7 +509,9 @@ class Network:
         return left_s + path.delay_s + (self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0)
 
     def frame_s(self, source: Station, target: Station, size_bytes: int, via: Relay | None = None) -> float:
-        """Send a frame over an open path: when it arrives, in seconds from now, sent again until it does."""
+        """Queue a frame on an open path, and return the seconds until it arrives, including
+        retransmissions.
+        """
         if via is None:
             path = self._paths.get((source.name, target.name)) or self.path(source, target)
             if not path.loss:
@@ -468,7 +520,9 @@ class Network:
         return self.upload_s(source, target, size_bytes, via) + self.reliable_delay_s(source, target, via)
 
     def upload_s(self, source: Station, target: Station, size_bytes: int, via: Relay | None = None) -> float:
-        """Put so many bytes on the way: the seconds until all of them have left, after all that was sent before."""
+        """Queue `size_bytes` behind the sender's earlier uploads, and return the seconds until all have been
+        sent.
+        """
         if via is not None:
             there_s = self.upload_s(source, via.station, size_bytes)
             return there_s + self.upload_s(via.station, target, size_bytes)
@@ -484,18 +538,21 @@ class Network:
         return uplink.free_s - now_s
 
     def random_share(self) -> float:
-        """A random number in [0, 1) of the network's own."""
+        """Return a random number in [0, 1) from the network's random stream."""
         return self._rng.random()
 
-    # -- homes ----------------------------------------------------------------------------------------------
+    # -- sites and relays -----------------------------------------------------------------------------------
 
     def build_home(self, nat: Nat, line: Line = HOME) -> Home:
-        """A home with a router of that kind, nobody in it yet."""
+        """Create an empty site behind a NAT router of the given type."""
         self._homes_built += 1
         return Home(self._homes_built, nat, line)
 
     def move_in(self, home: Home, station: Station) -> tuple[str, str]:
-        """The computer is behind this home's router from now on: its inner and outer address (see `Home.move_in`)."""
+        """Move a host behind the site's router, and return its private and public addresses.
+
+        The public address is "" behind a symmetric router.
+        """
         self.move_out(station)
         inner, outer = home.move_in(station.name)
         self._homes[station.name] = home
@@ -506,7 +563,7 @@ class Network:
         return inner, outer
 
     def move_out(self, station: Station) -> None:
-        """The computer is in no home any more."""
+        """Remove a host from its site, if it is in one, and release its addresses there."""
         home = self._homes.pop(station.name, None)
         if home is not None:
             for address in filter(None, home.move_out(station.name)):
@@ -514,13 +571,14 @@ class Network:
             self.changed()
 
     def home_of(self, station: Station) -> Home | None:
-        """The home in which a computer is, if it is behind a router."""
+        """Return the host's site, or None if the host is not behind NAT."""
         return self._homes.get(station.name)
 
     def knocks_in(self, source: Station, target: Station, address: str) -> bool:
-        """`source` sends a packet to `target` at this address, unasked: whether routers let it get there.
+        """Send an unsolicited packet to `target` at `address`, and return whether NAT lets it through.
 
-        Open wires are another question. Whatever comes of it, the packet opens the router of `source` for an answer.
+        Fault rules are not considered. Even if it is rejected, the packet opens the sender's router for a
+        response.
         """
         here, there, inside = self.home_of(source), self.home_of(target), self._inside.get(address)
         if inside is not None:
@@ -533,14 +591,17 @@ class Network:
         return here is not there and there.lets_in(target.name, source.name, known, self.world.now_s)
 
     def meets(self, one: Station, other: Station) -> bool:
-        """Whether two computers that dial each other at the same time meet, whatever the wires are."""
+        """Return whether the hosts' NAT types let them connect by dialing each other simultaneously.
+
+        Fault rules are not considered.
+        """
         homes = [home for station in (one, other) if (home := self.home_of(station)) is not None]
         if len(homes) < 2 or homes[0] is homes[1] or any(home.nat is Nat.FORWARDING for home in homes):
             return True
         return all(home.nat is Nat.KEEPING for home in homes)
 
     def seen_at(self, source: Station, by: Station) -> str:
-        """The address from which the packets of `source` come, as `by` sees it."""
+        """Return the source address that the host `by` sees on packets from `source`."""
         home = self.home_of(source)
         if home is None:
             return source.address
@@ -549,12 +610,15 @@ class Network:
         return home.outer.get(source.name) or home.draw_address()
 
     def open_relay(self, url: str, station: Station, admits: Callable[[NodeId], bool]) -> Relay:
-        """A relay runs there now, for the nodes that it admits."""
+        """Start and return a relay at `url` on the given host.
+
+        It serves the nodes for which `admits` returns True.
+        """
         self.relays[url] = relay = Relay(url, station, admits)
         return relay
 
     def close_relay(self, relay: Relay) -> None:
-        """It runs no more; links over it hear nothing from now on."""
+        """Stop a relay. Links that go through it receive nothing from now on."""
         if self.relays.get(relay.url) is relay:
             del self.relays[relay.url]
         relay.runs = False
@@ -563,12 +627,12 @@ class Network:
     # -- links ----------------------------------------------------------------------------------------------
 
     def register(self, link: Link) -> None:
-        """Remember a link, to tell it when the wires change."""
+        """Register a link, so that `notify_changed` rechecks it."""
         self._serial += 1
         self._links[self._serial] = link
 
     def count(self, size_bytes: int, datagram: bool) -> None:
-        """A frame or datagram leaves."""
+        """Add one frame or datagram to the traffic counters."""
         self.bytes += size_bytes
         if datagram:
             self.datagrams += 1
@@ -580,7 +644,7 @@ class Network:
 
 
 class LinkListener(Protocol):
-    """What links tell the process they belong to."""
+    """The callbacks through which links report to their node process."""
 
     def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None: ...
     def link_closed(self, peer: NodeId, reason: str) -> None: ...
@@ -591,20 +655,26 @@ class LinkListener(Protocol):
 
 @dataclass(slots=True, eq=False)
 class End:
-    """One of the two ends of a link. `coming`: when the last frame on its way to this end arrives."""
+    """One end of a link. `last_arrival_s` is when the last in-order frame in flight to this end will
+    arrive.
+    """
 
     links: SimLinks
     up: bool = False
     coming_s: float = 0.0
     numbered: int = 0
-    held: list[tuple[int, bytes]] = field(default_factory=list)  # Frames to this end that found the way cut.
+    held: list[tuple[int, bytes]] = field(default_factory=list)  # Waiting for the path to this end to open.
     held_since_s: float = 0.0
-    silent: int = 0  # Odd while nothing can be heard here; grows with every change.
+    silent: int = 0  # Incremented at each change; odd while this end receives nothing.
     used_s: float = 0.0
 
 
 class Link:
-    """One link between two processes. `pending`: the dialler has not got the answer yet; `via`: over that relay."""
+    """A simulated connection between two node processes.
+
+    `pending` is True until the dialer receives the handshake response. `via` is the relay, or None for a
+    direct link.
+    """
 
     def __init__(
         self, network: Network, dialler: SimLinks, answerer: SimLinks, via: Relay | None = None
@@ -629,7 +699,7 @@ class Link:
     # -- packets --------------------------------------------------------------------------------------------
 
     def send(self, source: End, frame: bytes, message: Message, *, datagram: bool) -> None:
-        """One frame from that end to the other."""
+        """Send a frame or datagram from the `source` end to the other end, subject to the network's rules."""
         network, ends = self._network, self.ends
         target = ends[1] if source is ends[0] else ends[0]
         one, other = source.links.station, target.links.station
@@ -678,14 +748,18 @@ class Link:
         target.links.arrived(self, frame)
 
     def _acknowledge(self, target: End) -> None:
-        """A newer packet gets there: once that is known, what was lost before is sent again (RFC 9002, section 6.1)."""
+        """Retransmit blocked frames once a newer packet has been acknowledged (RFC 9002, section 6.1)."""
         source, waiting_bytes = self.other(target), sum(len(frame) for _, frame in target.held)
         if 0 < waiting_bytes <= WINDOW_BYTES and self.hears(target) and self.hears(source):
             way_s = self._network.reliable_delay_s(source.links.station, target.links.station, self.via)
             self._world.after(2 * way_s, self._release, target)
 
     def close(self, source: End, reason: str) -> None:
-        """That end closes: frames sent before arrive first; a cut swallows the news of it."""
+        """Close the link at the `source` end.
+
+        The other end is notified after the frames in flight arrive. If the path is blocked, it times out
+        instead.
+        """
         source.up = False
         target = self.other(source)
         one, other = source.links.station, target.links.station
@@ -701,29 +775,31 @@ class Link:
             target.up = False
             target.links.ended(self, reason)
 
-    # -- silence --------------------------------------------------------------------------------------------
+    # -- connectivity and idle timeout ----------------------------------------------------------------------
 
     def hears(self, end: End) -> bool:
-        """Whether anything that the other end says can arrive at this end now."""
+        """Return whether packets from the other end can reach `end` now."""
         source = self.other(end)
         speaks = (source.up or self.pending) and source.links.alive
         return speaks and self._network.is_open(source.links.station, end.links.station, self.via)
 
     def go_direct(self) -> None:
-        """The two ends found a way without the relay, if there is one; from now on they use it."""
+        """Switch a relayed link to a direct path if hole punching between its hosts is possible."""
         one, other = (end.links.station for end in self.ends)
         if not self.over and self._network.meets(one, other) and self._network.connected(one, other):
             self.via = None
             self.review()
 
     def seen_at(self, by: SimLinks) -> str:
-        """The address of the other end, as this one sees it."""
+        """Return the address of the other end as the process `by` sees it, or the relay's address if
+        relayed.
+        """
         if self.via is not None:
             return RELAY_PREFIX + self.via.url
         return self._network.seen_at(self.other(self.end_of(by)).links.station, by.station)
 
     def review(self) -> None:
-        """The wires or an end changed: begin or end the count of silence, send what was held."""
+        """Start or cancel each end's idle timeout, and resend blocked frames if their path has opened."""
         for end in self.ends:
             if not end.up:
                 continue
@@ -734,7 +810,8 @@ class Link:
             elif not silent and end.silent % 2:
                 end.silent += 1
             if end.held and not silent:
-                # Probes have become rare during the cut: the longer it was, the later they find the way open.
+                # Retransmissions back off during a partition, so a longer partition is followed by a longer
+                # delay.
                 gap_s = self._world.now_s - end.held_since_s
                 self._world.after(gap_s * self._network.random_share(), self._release, end)
 
@@ -748,7 +825,7 @@ class Link:
         if not end.up or end.silent != silent or not end.links.alive:
             return
         if not end.links.station.awake:
-            # Its clock for this stands still while it sleeps.
+            # The idle timer does not run while the host is suspended.
             self._world.after(IDLE_TIMEOUT_S, self._time_out, end, silent)
             return
         self._end(end, "timed out")
@@ -757,7 +834,7 @@ class Link:
 
 @dataclass(slots=True, eq=False)
 class Dialling:
-    """A dial under way."""
+    """A connection attempt in progress, with the callbacks that wait for its result."""
 
     waiters: list[Callable[[bool], None]] = field(default_factory=list)
     over: bool = False
@@ -765,7 +842,7 @@ class Dialling:
 
 @dataclass(slots=True, eq=False)
 class Peer:
-    """What a process remembers of a peer."""
+    """What a process knows about one peer: its addresses, its link, and the messages waiting for a link."""
 
     addresses: tuple[str, ...] = ()
     accepted: bool = False
@@ -777,7 +854,7 @@ class Peer:
 
 
 class SimLinks:
-    """All links of one process. Made when it starts, dead with it."""
+    """All links of one simulated node process. Each process start creates a new instance."""
 
     def __init__(
         self, world: World, network: Network, node: NodeId, station: Station, listener: LinkListener
@@ -787,16 +864,19 @@ class SimLinks:
         self.station = station
         self.dropped = 0
         self.seen_at: Callable[[str], None] | None = None
-        """Told the addresses at which accepted peers see this computer."""
+        """Called with each address at which an accepted peer sees this host."""
         self._world = world
         self._network = network
         self._listener = listener
         self._peers: dict[NodeId, Peer] = {}
 
-    # -- what the agents ask --------------------------------------------------------------------------------
+    # -- effects of the core --------------------------------------------------------------------------------
 
     def send(self, peer: NodeId, frame: bytes, message: Message, *, datagram: bool) -> None:
-        """Queue one frame; dial first when there is no link."""
+        """Send a frame to a peer, or queue it and dial if there is no link.
+
+        Frames to unknown peers are dropped.
+        """
         known = self._peers.get(peer)
         if known is None:
             self.dropped += 1
@@ -813,13 +893,16 @@ class SimLinks:
             self.dropped += 1
 
     def note_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Where `peer` may be, newest first."""
+        """Add addresses at which to dial `peer`, ahead of those already known."""
         if peer != self.node:
             known = self._peers.setdefault(peer, Peer())
             known.addresses = tuple(dict.fromkeys(addresses + known.addresses))[:ADDRESSES_MAX]
 
     def dial(self, peer: NodeId, addresses: tuple[str, ...], done: Callable[[bool], None]) -> None:
-        """Try these and all known addresses; `done` hears whether a link is up within `DIAL_TIMEOUT_S`."""
+        """Connect to `peer` at these and all known addresses.
+
+        `done` is called within `DIAL_TIMEOUT_S` with whether a link is up.
+        """
         self.note_addresses(peer, addresses)
         known = self._peers.get(peer)
         if known is None:
@@ -830,24 +913,24 @@ class SimLinks:
             self._start_dial(peer, known).waiters.append(done)
 
     def tell_found(self, peer: NodeId, address: str) -> None:
-        """A peer was found on the same LAN."""
+        """Tell the node process that a peer was discovered on its LAN."""
         self._listener.peer_found(peer, address)
 
     def accept(self, peer: NodeId) -> None:
-        """The peer is no stranger."""
+        """Mark a peer as accepted by the core, so that its link is not closed after `ACCEPT_TIMEOUT_S`."""
         known = self._peers.setdefault(peer, Peer())
         known.accepted = True
         if known.link is not None:
             self._hear_own_address(known.link)
 
     def _hear_own_address(self, link: Link) -> None:
-        """An accepted peer tells at which address it sees this node."""
+        """Learn the address at which an accepted peer sees this node."""
         other = link.other(link.end_of(self)).links.station
         if self.seen_at is not None and link.via is None:
             self.seen_at(self._network.seen_at(self.station, other))
 
     def close_link(self, peer: NodeId, reason: str) -> None:
-        """End the link, or the dial under way."""
+        """Close the link to `peer`, or abort the dial in progress."""
         known = self._peers.get(peer)
         if known is None:
             return
@@ -861,7 +944,7 @@ class SimLinks:
             self._listener.link_closed(peer, reason)
 
     def close_idle(self, keep: Collection[NodeId]) -> None:
-        """Close the links unused for a while, except those to `keep`."""
+        """Close the links that were unused for `LINK_IDLE_S` seconds, except those to the peers in `keep`."""
         for peer, known in list(self._peers.items()):
             unused_since_s = self._world.now_s - LINK_IDLE_S
             if (
@@ -872,24 +955,24 @@ class SimLinks:
                 self.close_link(peer, "idle")
 
     def close_all(self, reason: str) -> None:
-        """The process ends in order, or its agents start again."""
+        """Close every link and notify the peers, as on a graceful shutdown or a restart of the core."""
         for peer in list(self._peers):
             self.close_link(peer, reason)
 
     def die(self) -> None:
-        """The process is gone, without a word to anybody."""
+        """Mark the process as dead without notifying its peers."""
         self.alive = False
 
     def link_to(self, peer: NodeId) -> Link | None:
-        """The link to that peer, if one is up."""
+        """Return the open link to `peer`, or None."""
         known = self._peers.get(peer)
         return None if known is None else known.link
 
     def peers(self) -> tuple[NodeId, ...]:
-        """To whom a link is up."""
+        """Return the peers to which a link is open."""
         return tuple(peer for peer, known in self._peers.items() if known.link is not None)
 
-    # -- dialling -------------------------------------------------------------------------------------------
+    # -- dialing --------------------------------------------------------------------------------------------
 
     def _dial_for_waiting(self, peer: NodeId, known: Peer) -> None:
         if known.dialling is not None:
@@ -953,7 +1036,9 @@ class SimLinks:
         return True
 
     def answer(self, dialler: SimLinks, dialling: Dialling, via: Relay | None) -> None:
-        """Another process says hello: agree on a link, unless there is one that it knows or is about to know."""
+        """Accept an incoming dial with a new link, unless the dialer already has one or is about to
+        get one.
+        """
         if not self.alive or dialling.over or not self._network.is_open(dialler.station, self.station, via):
             return
         known = self._peers.setdefault(dialler.node, Peer())
@@ -1016,10 +1101,10 @@ class SimLinks:
         for done in dialling.waiters:
             done(known.link is not None)
 
-    # -- what links tell ------------------------------------------------------------------------------------
+    # -- callbacks from links -------------------------------------------------------------------------------
 
     def arrived(self, link: Link, frame: bytes) -> None:
-        """A frame came out of a link."""
+        """Pass a received frame to the node process, unless its link has been closed or replaced."""
         one, other = link.ends
         peer = other.links.node if one.links is self else one.links.node
         if self._peers[peer].link is link:
@@ -1027,7 +1112,7 @@ class SimLinks:
             self._listener.frame_received(peer, frame)
 
     def ended(self, link: Link, reason: str) -> None:
-        """A link ended by itself, or the other end closed it."""
+        """Handle a link that timed out or that the peer closed, and redial if messages are waiting."""
         peer = link.other(link.end_of(self)).links.node
         known = self._peers[peer]
         if known.link is link and self.alive:

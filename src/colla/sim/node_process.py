@@ -1,15 +1,15 @@
-"""One run of a node's process: the agents, their queue of events, their timers and the barriers of their effects.
+"""One run of a simulated node process: its core, event queue, timers and persistence barrier.
 
-It does in virtual time what `node/runner.py` does in asyncio, and keeps the same invariants:
+This is the virtual-time counterpart of `node/runner.py` and keeps the same invariants:
+- Effects are performed in the order they were emitted. Those after a `Persist` wait until it is durable,
+  except timers and effects marked to bypass the barrier.
+- A `PersistFailed` drops all effects that wait behind it. The core then restarts from the disk, with a
+  backoff that grows while writes keep failing.
+- Timers use the boot clock. A process that was paused for longer than `RESUMED_AFTER_S` first receives
+  `Resumed`.
 
-* effects leave in the order in which the steps put them; those after a `Persist` wait until it is durable, except
-  timers and what is marked `unbarriered`;
-* a `PersistFailed` drops at once all that waited behind it, and the agents are restarted from the disk, after a pause
-  that grows while the disk goes on refusing;
-* timers follow the boot clock; a process that stood still for longer than `RESUMED_AFTER_S` is told `Resumed` first.
-
-And what a real process fears: it can stand still (a busy loop, SIGSTOP, suspend), and it can die between any two
-effects: `trap` is asked before each one is carried out. A dead process does nothing more.
+Like a real process, it can be paused (a busy loop, SIGSTOP, suspend) and can crash between any two effects:
+`crash_hook` is called before each one. A dead process does nothing more.
 """
 
 from __future__ import annotations
@@ -28,52 +28,60 @@ from colla.core.node import Core
 from colla.sim.world import Clock, World
 
 RESUMED_AFTER_S = 6.0
-"""As in the node's runner: its threshold plus one turn of its loop."""
+"""The real runner's threshold for detecting a pause, plus one iteration of its loop, in seconds."""
 RESTART_PAUSE_FIRST_S = 1.0
 RESTART_PAUSE_MAX_S = 30.0
 RESTART_CALM_S = 60.0
-"""As in the node's runner: the pause before the agents begin again, doubled unless it was calm for so long."""
+"""The restart backoff doubles after each disk failure, and is reset after this many seconds without one, as
+in the real runner.
+"""
 TURN_S = 0.002
-"""Timers come up to so late, as in a loop that has other things to do."""
+"""Timers fire up to this many seconds late, as in a busy event loop."""
 
 
 class Surroundings(Protocol):
-    """What the process asks of its computer."""
+    """The interface through which a simulated node process uses its host."""
 
     def make_core(self) -> Core:
-        """The agents, made from what is durable."""
+        """Build a new core from the disk's contents."""
         ...
 
     def perform(self, effect: Effect) -> None:
-        """Carry out any effect but timers and persists; outcomes come back by `post`."""
+        """Perform any effect other than a timer or a `Persist`.
+
+        Results come back through `SimProcess.post`.
+        """
         ...
 
     def persist(self, effect: Persist, done: Callable[[WriteOutcome], None]) -> None:
-        """Make it durable and call `done`, in the order of the calls."""
+        """Write the effect to disk and call `done` with the outcome. Outcomes arrive in call order."""
         ...
 
     def will_step(self, event: Event) -> None:
-        """The agents are about to hear of this."""
+        """Observe an event just before the core handles it."""
         ...
 
     def stepped(self, event: Event, effects: list[Effect]) -> None:
-        """The agents took the event and asked for this."""
+        """Observe the effects that the core emitted for an event, before they are performed."""
         ...
 
     def restarted(self, why: str) -> None:
-        """The disk refused, and other agents will begin in a while."""
+        """Handle the replacement of the core after a disk failure or recovery. The new core starts later."""
         ...
 
 
 class Process:
-    """See the module's docstring."""
+    """A simulated node process, which feeds events and timers to a core and performs its effects."""
 
     def __init__(self, world: World, clock: Clock, rng: Random, surroundings: Surroundings) -> None:
         self.alive = True
         self.steps = 0
         self.performed = 0
         self.trap: Callable[[Effect], bool] | None = None
-        """Asked before each effect but timers: True kills the process there (the trap's owner sees to that)."""
+        """Called before each effect except timers.
+
+        To crash the process there, the hook kills it and returns True.
+        """
         self._world = world
         self._clock = clock
         self._rng = rng
@@ -92,11 +100,11 @@ class Process:
         self._put_off: deque[Callable[[], None]] = deque()
 
     def start(self) -> None:
-        """Begin to live."""
+        """Start the core and perform its initial effects."""
         self._begin(self._generation)
 
     def _begin(self, generation: int) -> None:
-        """The agents begin, for the first time or again."""
+        """Start the core of this generation, for the first time or after a restart."""
         if not self.alive or generation != self._generation:
             return
         if self._still:
@@ -109,30 +117,32 @@ class Process:
         self._turn()
 
     def post(self, event: Event) -> None:
-        """Something happened."""
+        """Queue an event for the core, and handle it at once unless the process is busy, paused or dead."""
         if self.alive:
             self._inbox.append(event)
             self._turn()
 
     def die(self) -> None:
-        """SIGKILL, or the power is gone."""
+        """End the process at once, as SIGKILL or a power loss would."""
         self.alive = False
 
-    # -- standing still -------------------------------------------------------------------------------------
+    # -- pausing --------------------------------------------------------------------------------------------
 
     @property
     def still(self) -> bool:
-        """Whether it stands still now."""
+        """Whether the process is paused."""
         return self._still > 0
 
     def stand_still(self) -> None:
-        """Do nothing until `go_on`; what happens meanwhile waits. Calls nest."""
+        """Pause the process until `resume` is called. Events and timers queue up meanwhile. Calls nest."""
         self._still += 1
         if self._still == 1:
             self._still_since_s = self._clock.boot_s()
 
     def go_on(self) -> None:
-        """Take up everything that waited: first the gap, then timers, then events, as the runner does."""
+        """Undo one `pause`. After the last, deliver `Resumed` if due, then overdue timers, then queued
+        events.
+        """
         self._still -= 1
         assert self._still >= 0, "it did not stand still"
         if self._still or not self.alive or self._still_since_s is None:
@@ -149,7 +159,7 @@ class Process:
             self._put_off.popleft()()
 
     def when_going(self, call: Callable[[], None]) -> None:
-        """Work of the process beside its agents: now, or when it goes on, or never if it is dead."""
+        """Run `call` now, or when the process resumes if it is paused, or never if it is dead."""
         if self.alive and self._still:
             self._put_off.append(call)
         elif self.alive:
@@ -158,7 +168,7 @@ class Process:
     # -- events ---------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
-        """Take what waits in the queue, unless that is going on already further down the stack."""
+        """Handle the queued events, unless a caller higher up the stack is already doing so."""
         if self._turning:
             return
         self._turning = True
@@ -188,7 +198,7 @@ class Process:
             return
         late_s = self._clock.boot_s() - at_s
         if late_s < 0.0:
-            # The oscillator slowed down since the timer was set.
+            # The clock's drift changed after the timer was set, so the timer is not due yet.
             self._set_timer(at_s, timer)
             return
         self._step(TimerDue(timer, late_s))
@@ -230,14 +240,14 @@ class Process:
             self._surroundings.perform(effect)
 
     def _durable(self, generation: int, outcome: WriteOutcome) -> None:
-        """The disk has carried out a persist, or could not."""
+        """Handle the disk's report that a `Persist` succeeded or failed."""
         if self.alive and generation == self._generation:
             self._barrier.concluded(outcome)
             if not self._still:
                 self._release()
 
     def _release(self) -> None:
-        """Let everything leave that no longer waits for an earlier persist."""
+        """Perform the effects that no longer wait for an earlier `Persist`."""
         self._turning, before = True, self._turning
         for leaving in self._barrier.released():
             if isinstance(leaving, PersistFailed):
@@ -253,7 +263,11 @@ class Process:
         self._turn()
 
     def restart(self, why: str, *, pause: bool = True) -> None:
-        """The disk refused, or has room again: forget what waited, start again from what is durable."""
+        """Drop all pending events and effects, and restart the core from the disk's contents.
+
+        This happens after a write fails, and when a full disk has space again. With `backoff`, the new core
+        starts after a delay that doubles on repeated failures.
+        """
         self._generation += 1
         self._barrier.clear()
         self._inbox.clear()

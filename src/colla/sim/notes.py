@@ -1,17 +1,23 @@
-"""People who write numbered notes into a service and remember every answer, and what must hold of those answers.
+"""Simulated clients that append numbered notes to a stateful service and check the responses.
 
-1. `consistent`: a confirmed note is in every later answer, and in the data at the end.
-2. There is one confirmed history: of two answers one continues the other. Equal positions have equal contents.
-3. In either mode, and after a take-over, a confirmed note is at all times on a disk, and at the end in the truth or in a branch.
-4. No answer leaves without the pen and its echo: never are two doors open, nor an older one after a newer one.
-5. After peace there is one pen, it confirms, and as many seats as can be are equal.
-6. Nothing is frozen for more than a second.
+A note is *confirmed* once any response, even to a read, has contained it. The invariants are:
+1. With `consistent` writes, a confirmed note is in every later response and in the final data.
+2. There is one confirmed history: of any two responses, one is a prefix of the other. Equal log positions
+   have equal contents.
+3. In both modes and after a forced failover, a confirmed note is always on some disk, and ends up in the
+   primary's data or in a branch.
+4. No response leaves without an acknowledged primary lease: two output gates are never open at once, and an
+   older ballot's gate never opens after a newer one's.
+5. After all faults end there is one primary, it confirms writes, and as many volume replicas as possible are
+   in sync.
+6. No program is frozen for more than a second.
 
-A note is *confirmed* once any answer has shown it, also to a reader. Clients ask wherever a program runs, as a person at that
-computer could: also where it should run no more. They know what disks have and what doors say, and nothing that a core believes.
+Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
+output gates, never a core's state.
 
-What no protocol could keep is not asked for. A note that a lost disk took with it is forgiven. Each epoch that a person began has a
-history of its own. (1), (2) and (4) end when writes were ever `available`, or when `relax` says that a disk has forgotten its vote.
+Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
+Each epoch started by a forced failover has its own history. Invariants 1, 2 and 4 are dropped once writes
+have been `available`, or after `allow_divergence` because a disk forgot its vote.
 """
 
 from __future__ import annotations
@@ -37,14 +43,18 @@ LOOK_EVERY_S = 0.25
 
 @dataclass(slots=True)
 class History:
-    """Of one epoch: the longest answer, and the highest ballot under which a door was open."""
+    """The longest response seen in one epoch, and the highest ballot under which an output gate was open."""
 
     notes: Notes = ()
     ballot: PenBallot = NO_PEN
 
 
 class Clients(Observer):
-    """Those of one service. They read four times a second, and write about every `every_s` and into each program that is new."""
+    """The simulated clients of one stateful service, which also check the volume's safety invariants.
+
+    They read about four times a second. They write about every `write_interval_s` seconds, and once to each
+    new primary.
+    """
 
     def __init__(
         self, group: SimGroup, service: ServiceId, *, consistent: bool, every_s: float = 0.5
@@ -52,18 +62,18 @@ class Clients(Observer):
         self.group = group
         self.service = service
         self.strict = consistent
-        """Whether (1), (2) and (4) are asked for."""
+        """Whether invariants 1, 2 and 4 (a single confirmed history) are checked."""
         self.every_s: float | None = every_s
-        """None: they only read."""
+        """The mean seconds between writes, or None to only read."""
         self.confirmed: dict[int, None] = {}
         self.forgiven: dict[int, None] = {}
         self._damaged = False
         self.writes: list[tuple[float, float, Computer]] = []
-        """Of each write that was answered: when it was asked, when it was answered, and where."""
+        """The request time, response time and host of each acknowledged write."""
         self.writer: Computer | None = None
-        """Whose door opened last under a new ballot."""
+        """The host whose output gate most recently opened under a new ballot."""
         self.pens: dict[PenBallot, None] = {}
-        """The ballots under which a door was open."""
+        """The ballots under which an output gate was open."""
         self._rng = group.world.random(f"clients/{group.services[service]}")
         self._histories: dict[int, History] = {}
         self._contents: dict[Position, Notes] = {}
@@ -77,18 +87,18 @@ class Clients(Observer):
 
     @property
     def disk_lost(self) -> bool:
-        """Whether any disk has lost what it had synced."""
+        """Whether any disk has lost data that it had synced."""
         return self._damaged or any(one.wiped for one in self.group.computers)
 
     def relax(self) -> None:
-        """From now on there may be two histories; one of them must be kept as a branch."""
+        """Stop requiring a single history. Diverged writes must still be preserved in a branch."""
         self.strict = False
 
     def _violated(self, why: str, *computers: Computer) -> NoReturn:
         raise Violation(self.group.describe(f"safety violated: {why}\n{self.disks()}", computers))
 
     def disks(self) -> str:
-        """What each computer has, in words."""
+        """Return one line per host with its log position, last notes, branch count and output gate state."""
         lines = []
         for one in self.group.computers:
             kept, door = one.seats.kept(self.service), one.seats.of(self.service).door
@@ -99,7 +109,7 @@ class Clients(Observer):
             )
         return "\n".join(lines)
 
-    # -- asking ---------------------------------------------------------------------------------------------
+    # -- requests -------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         world = self.group.world
@@ -117,7 +127,9 @@ class Clients(Observer):
             self.ask(computer, writes=writes)
 
     def ask(self, computer: Computer, *, writes: bool = True) -> bool:
-        """Add a note there, or only read; whether that reached a program."""
+        """Send a write, or a read if `is_write` is False, to the host, and return whether a program received
+        it.
+        """
         seat = computer.seats.of(self.service)
         ballot, note = seat.door.ballot, self._number + 1 if writes else None
         known = self._history(ballot).notes
@@ -128,7 +140,7 @@ class Clients(Observer):
         return reached
 
     def write(self) -> None:
-        """Add a note wherever a program runs."""
+        """Send a write to every host that runs the program."""
         for computer in self.group.computers:
             self.ask(computer)
 
@@ -146,13 +158,13 @@ class Clients(Observer):
         history.notes = max(history.notes, notes, key=len)
         if notes is not self._last:
             self._last = notes
-            # What a program writes at its start is nobody's note.
+            # Negative notes are written by the program at startup, not by a client.
             new = [note for note in notes if note > 0 and note not in self.confirmed]
             self.confirmed |= dict.fromkeys(new)
             if self._on_no_disk(new):
                 self._violated(f"(3) {computer.name} confirms a note that is on no disk", computer)
 
-    # -- computer.Observer ----------------------------------------------------------------------------------
+    # -- HostObserver ---------------------------------------------------------------------------------------
 
     def performed(self, computer: Computer, effect: Effect) -> None:
         if type(effect) is SetDoor and effect.service == self.service:
@@ -197,14 +209,14 @@ class Clients(Observer):
             note for note in notes if note not in self.forgiven and not any(one.has(note) for one in disks)
         ]
 
-    # -- peace ----------------------------------------------------------------------------------------------
+    # -- recovery -------------------------------------------------------------------------------------------
 
     def holders(self) -> list[Computer]:
-        """Whose doors are open."""
+        """Return the hosts that are up and whose output gate is open."""
         return [one for one in self.group.up() if one.seats.of(self.service).open]
 
     def ranked(self) -> list[Computer]:
-        """All computers: the writer, then those with the newest data."""
+        """Return all hosts: the latest primary first, then the others from newest to oldest data."""
         return sorted(
             self.group.computers,
             key=lambda one: (one is self.writer, one.seats.kept(self.service).position),
@@ -212,16 +224,20 @@ class Clients(Observer):
         )
 
     def equal_seats(self, writer: Computer) -> list[Computer]:
-        """Who is up and has just what the writer has; that one too."""
+        """Return the hosts that are up and at the same log position as `primary`, including that host."""
         position = writer.seats.kept(self.service).position
         return [one for one in self.group.up() if one.seats.kept(self.service).position == position]
 
     def branches(self) -> list[Notes]:
-        """The notes of every branch on every disk."""
+        """Return the notes of every branch on every disk."""
         return [notes for one in self.group.computers for _, notes in one.seats.kept(self.service).branches]
 
     def problem(self, since_s: float) -> str:
-        """What keeps (5) from holding now among those who are up; empty when nothing does."""
+        """Return why the volume has not recovered yet, or "" if it has.
+
+        Recovery requires a single primary, a write sent since `since_s` that it confirmed, enough volume
+        replicas in sync, and no lost note. This sends such a write if there is none.
+        """
         members, holders = members_of(self.group), self.holders()
         service = members[0].core.catalogue.service(self.service) if members else None
         if service is None or service.specification.keeps is None:
@@ -247,7 +263,9 @@ class Clients(Observer):
         return ""
 
     def settled(self, within_s: float) -> float | None:
-        """Let time pass until (5) holds; how long that took, or None."""
+        """Run until the volume has recovered, and return the virtual seconds that took, or None on
+        timeout.
+        """
         world = self.group.world
         since_s, every_s, self.every_s = world.now_s, self.every_s, None
         took_s = world.run_until(lambda: not self.problem(since_s), within_s, LOOK_EVERY_S)
@@ -255,7 +273,11 @@ class Clients(Observer):
         return took_s
 
     def settle(self, within_s: float = PEACE_WITHIN_S) -> float:
-        """The same, but raises `Failed` when it takes too long."""
+        """Run until the volume has recovered, and return the virtual seconds that took.
+
+        Raises:
+            SimulationFailedError: The volume did not recover within `within_s` seconds.
+        """
         since_s = self.group.world.now_s
         took_s = self.settled(within_s)
         if took_s is None:

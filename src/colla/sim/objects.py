@@ -1,9 +1,10 @@
-"""Objects on disks, without their bytes: who has which, how long it takes to fetch one, what damage does.
+"""A simulated object store that tracks sizes instead of bytes, and models transfers and corruption.
 
-A fetch asks several holders at once, over the links' wires, as `node/object_store/transfer.py` does: the first that answers
-gives, piece by piece, and what else leaves its line waits for a piece and not for all; when nobody does, that costs a
-dial's time. If a holder breaks off, another goes on, and what came before is not lost, even if the process dies. An
-object that is damaged is noticed when it is read, and reported to the agents of that node; then a chunk of it is missing.
+As in `node/object_store/transfer.py`, a fetch asks several holders at once and downloads from the first that
+responds. Data moves in small pieces, so other traffic on the holder's uplink waits for one piece at most. If
+no holder responds, the attempt costs a dial timeout. If a holder fails, another takes over, and partial
+downloads survive even a process crash. Corruption is detected on read and reported to the core; the object
+then lacks one chunk.
 """
 
 from __future__ import annotations
@@ -21,20 +22,23 @@ from colla.sim.world import World
 
 HOLDERS_AT_ONCE = 4
 HEDGE_AFTER_S = 1.0
-"""When another holder is asked for what one that broke off still owes."""
+"""The seconds after which another holder is asked for the rest of an interrupted transfer."""
 STALL_TIMEOUT_S = 15.0
-"""How long such a one is waited for when there is no other."""
+"""The seconds to wait for an unresponsive holder when there is no other."""
 PIECE_S = 0.05
-"""A transfer hands the line so much at a time, in seconds of its rate, and looks whether both ends are still there."""
+"""The size of one piece of a transfer, in seconds at the path's bandwidth.
+
+Connectivity is checked between pieces.
+"""
 
 
 CHUNK_BYTES = 1024 * 1024
-"""What is missing of an object once damage was found."""
+"""The number of bytes that an object lacks after corruption is detected."""
 PROGRESS_EVERY_S = 1.0
 
 
 class Holder(Station, Protocol):
-    """A computer that may have objects."""
+    """A simulated host from which objects can be fetched."""
 
     @property
     def objects(self) -> Objects: ...
@@ -42,7 +46,7 @@ class Holder(Station, Protocol):
 
 @dataclass(slots=True)
 class Transfer:
-    """A fetch under way. `left`: holders not tried yet; `bytes_left` of the object are missing still."""
+    """An object download in progress. `bytes_left` is negative until the object's size is known."""
 
     effect: FetchObject
     left: list[NodeId]
@@ -55,7 +59,7 @@ class Transfer:
 
 
 class Objects:
-    """The objects of one computer."""
+    """The simulated object store of one host."""
 
     def __init__(
         self,
@@ -66,11 +70,14 @@ class Objects:
         find: Callable[[NodeId], Holder | None],
         tell: Callable[[Event], None],
     ) -> None:
-        """`find` gives the computer of a node; `tell` reaches the agents here, if they run."""
+        """Create an empty store.
+
+        `find_host` returns a node's host, and `post_event` delivers events to the local core.
+        """
         self.sizes: dict[ObjectId, int] = {}
         self.damaged: dict[ObjectId, None] = {}
         self.missing: dict[ObjectId, float] = {}
-        """Objects that are here in part, and how many bytes of each are not."""
+        """The number of bytes that each partially stored object still lacks."""
         self.fetched = 0
         self._world = world
         self._network = network
@@ -81,42 +88,45 @@ class Objects:
         self._life = 0
 
     def held(self) -> list[tuple[ObjectId, int]]:
-        """What a node finds on its disk when it starts."""
+        """Return the ID and size in bytes of each completely stored object, sorted by ID."""
         return sorted(self.sizes.items())
 
     def remnants(self) -> list[ObjectId]:
-        """Of what it finds only a part."""
+        """Return the IDs of the partially stored objects, sorted."""
         return sorted(self.missing)
 
     def put(self, object_id: ObjectId, size_bytes: int) -> None:
-        """The object is on this disk."""
+        """Record that the complete object is stored on this host."""
         self.sizes[object_id] = size_bytes
         self.missing.pop(object_id, None)
 
     def forget(self, object_id: ObjectId) -> None:
-        """The object is removed."""
+        """Delete the object, including any partial download."""
         self.sizes.pop(object_id, None)
         self.damaged.pop(object_id, None)
         self.missing.pop(object_id, None)
 
     def damage(self, object_id: ObjectId) -> None:
-        """Bits rot; nobody knows until somebody reads them."""
+        """Silently corrupt a stored object. The corruption is detected when the object is next read."""
         if object_id in self.sizes:
             self.damaged[object_id] = None
 
     def crash(self) -> None:
-        """The process died: transfers end, whole objects stay."""
+        """Abort all downloads because the node process died. Stored data is kept."""
         self._life += 1
 
     def wipe(self) -> None:
-        """The disk is empty."""
+        """Delete all objects and abort all downloads."""
         self._life += 1
         self.sizes.clear()
         self.damaged.clear()
         self.missing.clear()
 
     def read(self, object_id: ObjectId) -> bool:
-        """Whether the object is here and sound; damage is reported, and the bad bytes go."""
+        """Return whether the object is stored and intact.
+
+        A corrupted object is reported to the core and becomes partial, with one chunk missing.
+        """
         if object_id in self.damaged:
             size_bytes = self.sizes[object_id]
             self.forget(object_id)
@@ -128,7 +138,10 @@ class Objects:
     # -- fetching -------------------------------------------------------------------------------------------
 
     def fetch(self, effect: FetchObject, done: Callable[[Event], None]) -> None:
-        """Bring the object here; `done` gets the outcome, unless the process dies before."""
+        """Download an object from its holders.
+
+        `done` receives progress events and the outcome, unless the process dies.
+        """
         if effect.object in self.sizes and effect.object not in self.damaged:
             done(ObjectFetched(effect.id, effect.object, self.sizes[effect.object]))
             return
@@ -168,13 +181,16 @@ class Objects:
         return holder if self._gets_through(holder) else None
 
     def _gets_through(self, holder: Holder) -> bool:
-        """Whether packets pass both ways, over the link that there is, or one that can be made."""
+        """Return whether packets pass in both directions, over an existing link or one that could be
+        opened.
+        """
         own, there, network = self._station.links, holder.links, self._network
         if own is None or there is None:
             return False
         via = self._via(holder)
         if own.link_to(there.node) is None and (network.home_of(holder) or network.home_of(self._station)):
-            # Routers stand between: only a dial can tell, and the holder counts as away meanwhile.
+            # With NAT in between, only a dial can show reachability. The holder counts as unreachable until
+            # then.
             own.dial(there.node, (), lambda up: None)
             return False
         here = self._station
@@ -204,7 +220,7 @@ class Objects:
         self._transfer(transfer, holder, holder.links.node)
 
     def _transfer(self, transfer: Transfer, holder: Holder, node: NodeId) -> None:
-        """Move as much as goes through until the next look."""
+        """Transfer one piece and schedule the next."""
         if transfer.life != self._life:
             return
         links = holder.links

@@ -1,11 +1,14 @@
-"""A scenario: who is there, on what lines, with which services, what happens when, and what must come true at the end.
+"""Scenarios: declarative simulations that can be stored as TOML.
 
-It is a value, read from and written to TOML; with a seed it says everything that a run does. A run (`Play`) forms the group,
-lets the acts happen with safety checked after every step, ends all faults, and demands liveness (a) to (d) of
-`colla.sim.consistency` within the scenario's bound.
+A scenario lists the nodes, their network, the initial services, and timed faults and user actions. Together
+with a seed it determines a run completely. `ScenarioRun` forms the group, performs the actions while checking
+safety after every step, ends all faults, and then requires the liveness conditions (a) to (d) of
+`sim.consistency` within the scenario's time limit.
 
-Invariants: a scenario that is read names only computers and services that exist in it; what is written is read back as the
-same value; the same scenario and seed give the same outcome, trace hash included, in every process.
+Invariants:
+- A parsed scenario refers only to nodes and services that it defines.
+- Formatting a scenario and parsing it again gives an equal value.
+- The same scenario and seed give the same result and trace hash in every process.
 """
 
 from __future__ import annotations
@@ -54,16 +57,19 @@ from colla.sim.seats import Habit
 
 NODES_MAX = 64
 CONSISTENT_WITHIN_S = 180.0
-"""Longer than any pause that the mechanisms take: backing off and trimming take up to a minute each."""
+"""The default time allowed to converge.
+
+It exceeds every internal delay: backoff and trimming take up to a minute each.
+"""
 MEETING_S = 1.5
-"""Those who joined know each other, and the first services run, after this time."""
+"""The seconds allowed for nodes to discover each other, and again for the initial services to start."""
 PERSON_COMES_S = 10.0
 
 DAYS_OF_WEEK = 7
 WORKING_DAYS = 5
 HOURS_OF_DAY = 24.0
 SHORTEST_S = 0.05
-"""An absence that is shorter than this in the simulation is none."""
+"""Absences shorter than this many virtual seconds are skipped."""
 
 IDENTIFIERS = re.compile(r"b'(?:[^'\\]|\\.)*'|\b[0-9a-f]{8,}\b|\d+(?:\.\d+)?")
 
@@ -73,11 +79,11 @@ Ending = Literal["consistent", "unsafe", "not consistent", "crashed"]
 
 
 class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When computers of people are there: most in the evening, some at office hours; weekends differ.
+    """A weekly schedule of the hours during which some nodes are online.
 
-    The computers are on in these hours, and each absence becomes an act that lasts so long. A day takes `day_s` of the simulation; days begin on Monday at midnight.
-
-    Nobody is punctual: each coming and going is earlier or later by up to `unpunctual_h` hours.
+    `weekdays` and `weekend` list (start hour, end hour) pairs. Outside those hours a node goes offline in the
+    way that `away` names. A day lasts `day_s` virtual seconds, and the scenario starts on Monday at 00:00.
+    Each start and end is shifted at random by up to `jitter_h` hours.
     """
 
     nodes: tuple[NodeName, ...]
@@ -88,7 +94,7 @@ class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     unpunctual_h: Annotated[float, Meta(ge=0.0, le=6.0)] = 0.5
 
     def acts(self, rng: Random, until_s: Seconds) -> list[Act]:
-        """The absences until then, as acts."""
+        """Return one action for each period before `until_s` in which a node is offline."""
         return [
             self._absence(node, from_s, to_s)
             for node in self.nodes
@@ -96,7 +102,7 @@ class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         ]
 
     def _gaps(self, rng: Random, until_s: float) -> Iterator[tuple[float, float]]:
-        """From when to when one computer is away, in seconds."""
+        """Yield the start and end, in seconds, of each period in which one node is offline."""
         away_since_s = 0.0
         for comes_s, leaves_s in (*self._presences(rng, until_s), (until_s, until_s)):
             if min(comes_s, until_s) - away_since_s > SHORTEST_S:
@@ -104,7 +110,7 @@ class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             away_since_s = max(away_since_s, leaves_s)
 
     def _presences(self, rng: Random, until_s: float) -> Iterator[tuple[float, float]]:
-        """From when to when one computer is there, in seconds."""
+        """Yield the start and end, in seconds, of each period in which one node is online."""
         hour_s = self.day_s / HOURS_OF_DAY
         for day in range(int(until_s / self.day_s) + 1):
             for start_h, end_h in self.weekdays if day % DAYS_OF_WEEK < WORKING_DAYS else self.weekend:
@@ -126,22 +132,24 @@ class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class NodeGives(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A computer that does not give everything from the beginning."""
+    """The limited contribution of a node that does not contribute everything when the scenario starts."""
 
     node: NodeName
     gives: Gives
 
 
 class SharedHome(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Computers that live together behind one router. The other computers are reachable by everybody."""
+    """A set of nodes behind one NAT router. Nodes outside all sites are publicly reachable."""
 
     nodes: tuple[NodeName, ...]
     nat: Nat = Nat.KEEPING
 
 
 class FirstService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service that runs before anything happens, deployed at its owner's computer. With `writes` it keeps data on so many
-    `seats`, and clients add notes to it all the time. One that is not `active` waits for an act.
+    """A service that is deployed from `node` before the scenario's actions start.
+
+    If `consistency` is set, the service has a volume with `volume_replicas` copies, and simulated clients
+    write to it continuously. A service that is not `active` waits for an action to activate it.
     """
 
     name: ServiceName
@@ -153,15 +161,17 @@ class FirstService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Times count from when the group is formed and its first services run.
+    """A simulation defined as data: the group, its services, timed actions, and the deadline to converge.
 
-    `nodes` computers (`n0`, `n1`, …) of one member each found and join; at `ends_s` every fault ends, and within
-    `consistent_within_s` after that the group must be consistent and stay so for `stays_s`. `config` changes bounds
-    and intervals by their name in `core/contract/bounds`, such as `presence.silence_s`.
+    Times are virtual seconds after the group has formed and its initial services run. The group has `nodes`
+    nodes (`n0`, `n1`, ...), each with its own member. All faults end at `ends_s`. The group must then become
+    consistent within `consistent_within_s` and remain so for `stable_for_s`. `config` overrides values of
+    `core/contract/config.py` by dotted name, such as `presence.silence_s`. If `seed` is set, it replaces the
+    run's seed.
 
-    Programs that keep data have that `habit`, and get a note about every `write_every_s`. Acts may then name the `writer`, and
-    `second` and `third` for the others with the newest data. With `data_only` the run ends as soon as the data are at peace.
-    A `seed` counts instead of that of the run.
+    Stateful services behave as `workload` says and receive a write about every `write_interval_s`. Actions
+    may then name a node by role: `writer` is the latest primary, and `second` and `third` are the others with
+    the newest data. With `volume_only`, the run ends as soon as the volumes have recovered.
     """
 
     story: str = ""
@@ -183,14 +193,18 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     seed: int | None = None
 
     def all_acts(self, rng: Random) -> list[Act]:
-        """The acts and what the patterns of presence come to, in order of time."""
+        """Return the explicit actions and those generated by the presence patterns, sorted by time."""
         acts: list[Act] = [*self.acts]
         for pattern in self.presence:
             acts += pattern.acts(rng, self.ends_s)
         return sorted(acts, key=lambda act: act.at_s)
 
     def configuration(self) -> Config:
-        """What ships, with the changes. Raises `CollaError("bad_scenario")` for names that do not exist."""
+        """Return the default node configuration with the scenario's overrides applied.
+
+        Raises:
+            CollaError: `bad_scenario` if an override has an unknown name or an invalid value.
+        """
         sections: dict[str, Any] = msgspec.to_builtins(Config())
         for name, value in self.config.items():
             section, _, entry = name.rpartition(".")
@@ -209,7 +223,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def read_scenario(text: str, source: str = "the scenario") -> Scenario:
-    """Read TOML. Raises `CollaError("bad_scenario")` that names the line or the key, and what is wrong there."""
+    """Parse and validate a scenario from TOML text. `source` names the text in error messages.
+
+    Raises:
+        CollaError: `bad_scenario`, with the line or key that is wrong.
+    """
     try:
         scenario = msgspec.toml.decode(text, type=Scenario)
     except UNDECODABLE as error:
@@ -224,7 +242,11 @@ def read_scenario(text: str, source: str = "the scenario") -> Scenario:
 
 
 def load_scenario(path: Path) -> Scenario:
-    """Read a file. Raises `CollaError` (`not_found`, `bad_scenario`)."""
+    """Read and validate a scenario from a TOML file.
+
+    Raises:
+        CollaError: `not_found` if the file cannot be read, or `bad_scenario` if it is invalid.
+    """
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
@@ -235,12 +257,12 @@ def load_scenario(path: Path) -> Scenario:
 
 
 def write_scenario(scenario: Scenario) -> str:
-    """The scenario as TOML, without what is as usual."""
+    """Return the scenario as TOML text, omitting default values."""
     return msgspec.toml.encode(_without_nothing(msgspec.to_builtins(scenario))).decode()
 
 
 def _without_nothing(value: Any) -> Any:
-    """TOML knows no null: what is None is not written."""
+    """Remove None values from nested dictionaries, because TOML has no null."""
     if isinstance(value, dict):
         return {name: _without_nothing(each) for name, each in value.items() if each is not None}
     if isinstance(value, list | tuple):
@@ -249,7 +271,10 @@ def _without_nothing(value: Any) -> Any:
 
 
 def problems_of(scenario: Scenario) -> Iterator[str]:
-    """Names that lead nowhere, each with the key it stands at."""
+    """Yield a message, with the key's path, for each unknown node or service name and each invalid placement.
+
+    The founder must not be behind NAT, and no action may come after `ends_s`.
+    """
     nodes = {f"n{number}": None for number in range(scenario.nodes)}
     nodes |= {act.node: None for act in scenario.acts if isinstance(act, Join)}
     nodes |= dict.fromkeys(PARTS if any(service.writes for service in scenario.services) else ())
@@ -275,7 +300,9 @@ def problems_of(scenario: Scenario) -> Iterator[str]:
 
 
 def _with_line(message: str, text: str) -> str:
-    """The message, with the line of the table that its path (`$.acts[3].at_s`) leads to."""
+    """Append the line number of the TOML table that the message's path, such as `$.actions[3].at_s`, refers
+    to.
+    """
     found = re.search(r"`\$\.(\w+)\[(\d+)\]", message)
     if found is None:
         return message
@@ -285,14 +312,17 @@ def _with_line(message: str, text: str) -> str:
     return f"{message} (line {lines[index]})" if index < len(lines) else message
 
 
-# -- playing it -----------------------------------------------------------------------------------------------
+# -- running a scenario
+# ---------------------------------------------------------------------------------------
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """How a run went. `why` is its failure in one line; `report` has the story. Times in virtual seconds.
+    """The verdict and statistics of one scenario run. Times are virtual seconds.
 
-    `acts`: how many of each kind found something to do. `consistent_s`: from the end of all faults until consistent.
-    Of services that keep data: `notes` that were confirmed, `pens` that were granted, `branches` at the end.
+    `reason` summarizes a failure in one line, and `report` gives its full history. `actions` counts the
+    actions of each kind that had an effect. `consistent_s` is the time from the end of all faults to
+    convergence. For stateful services, `notes` counts confirmed writes, `primary_ballots` the ballots under
+    which a primary served, and `branches` the branches at the end.
     """
 
     seed: int
@@ -317,15 +347,20 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sort(self) -> str:
-        """The failure without its names and numbers: what two failures of one cause have in common."""
+        """The verdict and reason with IDs and numbers masked, so that failures with one cause compare
+        equal.
+        """
         return f"{self.verdict}: {IDENTIFIERS.sub('#', self.why)}"
 
 
 class Play:
-    """One run under way; afterwards its group can be looked at."""
+    """One execution of a scenario. Its group can be inspected afterward."""
 
     def __init__(self, scenario: Scenario, seed: int, replay: str = "") -> None:
-        """`replay` is the command that runs the same again."""
+        """Create the hosts without starting them.
+
+        `replay_command` reproduces the run and is shown on failure.
+        """
         self.scenario = scenario
         self.formed = False
         seed = seed if scenario.seed is None else scenario.seed
@@ -339,7 +374,12 @@ class Play:
         self.consistent_s: float | None = None
 
     def run(self) -> None:
-        """All of it. Raises `Violation` or `Failed`."""
+        """Form the group, perform all actions, end all faults, and wait for convergence.
+
+        Raises:
+            SafetyViolationError: A safety invariant was violated.
+            SimulationFailedError: The group did not converge in time.
+        """
         if not self.formed:
             self.form()
         self.act()
@@ -355,7 +395,10 @@ class Play:
         self.consistent_s = took_s
 
     def _settle_data(self, name: str, clients: Clients) -> None:
-        """The owner wants the service to run. Only where a disk was lost may it wait for a person to take over."""
+        """Activate the service and wait for its volume to recover.
+
+        A forced failover is used only if a disk was lost.
+        """
         stage = self.stage
         self.group.until(stage.restart_stopped, PEACE_WITHIN_S, "those that were stopping are back")
         activated = self._activate(name, clients)
@@ -363,12 +406,12 @@ class Play:
             heir = max(self.group.up(), key=lambda one: one.seats.kept(clients.service).position)
             stage.perform(TakeOver(at_s=0.0, service=name, to=heir.name))
         if not activated:
-            # A computer that has just woken may have had the deactivation before it.
+            # A host that has only just resumed may since have applied a pending deactivation.
             self._activate(name, clients)
         clients.settle()
 
     def _activate(self, name: str, clients: Clients) -> bool:
-        """Whether anybody took it for inactive."""
+        """Activate the service if any node considers it inactive, and return whether one did."""
         held = [one.core.catalogue.service(clients.service) for one in self.group.up()]
         if all(service is None or service.active for service in held):
             return False
@@ -377,7 +420,7 @@ class Play:
         return True
 
     def form(self) -> None:
-        """All meet, the first services are deployed; then everybody gives what they give."""
+        """Start all hosts, deploy the initial services, and apply the initial contributions."""
         group, stage, scenario = self.group, self.stage, self.scenario
         homes = {
             name: home
@@ -414,8 +457,9 @@ class Play:
         self.formed = True
 
     def _remember_founder(self) -> None:
-        """Whoever joined knows where its ticket led. Among homes nothing else may lead out: the addresses of others
-        that it begins with are those from before they moved in.
+        """Give every host the founder's address, as its join token would have.
+
+        The other addresses that a host starts with predate the move behind NAT and may all be unreachable.
         """
         founder, *others = self.group.computers
         for computer in others:
@@ -423,7 +467,7 @@ class Play:
             computer.settings.peers = ((founder.node, (founder.address,)), *known)
 
     def act(self) -> None:
-        """Everything happens, each thing at its time."""
+        """Schedule every action at its time, and advance virtual time to the scenario's `ends_s`."""
         world = self.group.world
         begun_s = world.now_s
         for act in self.scenario.all_acts(world.random("patterns")):
@@ -431,8 +475,11 @@ class Play:
         self.group.run(self.scenario.ends_s)
 
     def unlike(self) -> list[str]:
-        """What differs between those who belong: (e) they hold the same records of every topic, know the same nodes, and
-        everybody who has a ticket belongs, unless somebody was taken out or the ticket is void (`Stage.is_void`).
+        """Return how the members differ in their records or membership, or an empty list if they agree.
+
+        This is liveness condition (e): all members hold the same records of every topic and know the same
+        nodes. Every invited host must also have joined, unless a removal was requested or its join token
+        became unusable.
         """
         members = members_of(self.group)
         if not members:
@@ -452,7 +499,7 @@ class Play:
         return found
 
     def outcome(self, verdict: Ending, why: str = "", report: str = "") -> Outcome:
-        """What there is to tell."""
+        """Return the run's statistics so far, with the given verdict."""
         network, clients = self.group.network, self.stage.clients.values()
         return Outcome(
             seed=self.group.world.seed,
@@ -473,21 +520,24 @@ class Play:
         )
 
     def report(self, failure: str) -> str:
-        """A failure with what happened before, and the scenario."""
+        """Return `failure` followed by the log of actions and the scenario as TOML."""
         acts = "\n".join(self.stage.log)
         return f"{failure}\n--- what happened\n{acts}\n--- the scenario\n{write_scenario(self.scenario)}"
 
 
 def run_scenario(scenario: Scenario, seed: int, replay: str = "") -> Outcome:
-    """Run it. Never raises for what the agents do wrong: that is the outcome.
+    """Run a scenario with a seed and return its result.
 
-    Raises `CollaError("bad_scenario")` when its configuration cannot be.
+    Invariant violations and exceptions in the agents are reported in the result, not raised.
+
+    Raises:
+        CollaError: `bad_scenario` if the scenario's `config` is invalid.
     """
     return play_out(Play(scenario, seed, replay))
 
 
 def play_out(play: Play) -> Outcome:
-    """Run what was prepared, and say how it went."""
+    """Execute a prepared run and return its result, converting any exception into a failure verdict."""
     try:
         play.run()
     except Violation as violation:
@@ -495,7 +545,7 @@ def play_out(play: Play) -> Outcome:
     except Failed as failed:
         return play.outcome("not consistent", first_line(failed), play.report(str(failed)))
     except Exception as error:
-        # Whatever the agents raise is a bug of theirs: it is told with all that led to it.
+        # Any exception from the agents is a bug, so it is reported with the history that led to it.
         raised = "".join(traceback.format_exception(error)).rstrip()
         story = play.group.describe(raised, play.group.computers)
         return play.outcome("crashed", f"{type(error).__name__}: {first_line(error)}", play.report(story))
@@ -503,6 +553,6 @@ def play_out(play: Play) -> Outcome:
 
 
 def first_line(error: BaseException) -> str:
-    """What went wrong, and for a group that did not settle also the first thing that is not as it should be."""
+    """Return the error's first line, followed by the first inconsistency if the group did not converge."""
     lines = str(error).splitlines() or [""]
     return " ".join(line.strip() for line in lines[:2]) if lines[0].startswith("not consistent") else lines[0]

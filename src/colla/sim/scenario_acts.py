@@ -1,8 +1,12 @@
-"""What can happen in a scenario: something fails, or somebody does something, at a moment.
+"""The actions of a scenario: faults and user operations, each scheduled at a virtual time.
 
-An act is a value: all it needs is in its fields, so that a scenario can be written to a file, read again, and reduced act
-by act. Invariants: an act that cannot be done when its time comes (its computer is off, its service does not exist) does
-nothing and says so; it draws no randomness but what derives from the world's seed and its own fields; it never waits.
+An action is an immutable value, so a scenario can be written to a file, read back, and shrunk one action at a
+time.
+
+Invariants:
+- An action that cannot be performed, for example because its host is off, does nothing and returns False.
+- An action's randomness derives only from the simulation's seed and the action's own fields.
+- An action never advances virtual time.
 """
 
 from __future__ import annotations
@@ -61,14 +65,18 @@ from colla.sim.notes import Clients
 from colla.sim.seats import Segment
 
 POLL_S = 0.05
-"""How often it is looked whether a request was answered."""
+"""How often a pending request is checked for a response, in virtual seconds."""
 
 Seconds = Annotated[float, Meta(ge=0.0, le=86_400.0)]
 Share = Annotated[float, Meta(ge=0.0, le=1.0)]
 NodeName = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9]{0,15}$")]
-"""`n0`, `n1`, … for those who are there from the beginning; any other name for one who joins."""
+"""A host name: `n0`, `n1`, ... for the initial hosts, and any other name for a host that joins later."""
 PARTS = ("writer", "second", "third")
-"""Stand in acts for who had the pen of the first service that keeps data last, and for the others, the newest data first."""
+"""Aliases that actions can use as host names.
+
+`writer` is the latest primary of the first stateful service, and the others follow from newest to oldest
+data.
+"""
 SeatCount = Annotated[int, Meta(ge=1, le=7)]
 ServiceName = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9]{0,30}$")]
 ReplicaCount = Annotated[int, Meta(ge=0, le=64)]
@@ -83,7 +91,7 @@ CRASH_EFFECTS: dict[EffectKind, type[Effect]] = {
 
 
 def act_name(class_name: str) -> str:
-    """`PowerOff` is written `power-off`."""
+    """Return an action class's tag in scenario files: `PowerOff` becomes `power-off`."""
     return re.sub(r"(?<!^)(?=[A-Z])", "-", class_name).lower()
 
 
@@ -96,30 +104,33 @@ class Act(
     forbid_unknown_fields=True,
     omit_defaults=True,
 ):
-    """The base of all acts. `at_s`: seconds after the group was formed."""
+    """The base class of scenario actions.
+
+    `at_s` is when it happens, in virtual seconds after the group formed.
+    """
 
     at_s: Seconds
 
     def do(self, stage: Stage) -> bool:
-        """Do it; whether there was anything to do."""
+        """Perform the action, and return False if it did not apply, for example because its host is off."""
         raise NotImplementedError
 
     def nodes(self) -> tuple[str, ...]:
-        """The computers that it names."""
+        """Return the names of the hosts that the action refers to."""
         return ()
 
     def services(self) -> tuple[str, ...]:
-        """The services that it names."""
+        """Return the names of the services that the action refers to."""
         return ()
 
     @property
     def kind(self) -> str:
-        """What it is called in files and tables."""
+        """The action's tag in scenario files and result tables, such as `power-off`."""
         return str(self.__struct_config__.tag)
 
 
 class NodeAct(Act, frozen=True, kw_only=True):
-    """An act upon one computer."""
+    """An action that targets the host named `node`."""
 
     node: NodeName
 
@@ -131,18 +142,18 @@ class NodeAct(Act, frozen=True, kw_only=True):
         return computer is not None and self.upon(computer, stage)
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
-        """Do it to this computer; whether there was anything to do."""
+        """Perform the action on `host`, and return False if it did not apply."""
         raise NotImplementedError
 
 
 class Fault(NodeAct, frozen=True, kw_only=True):
-    """One that ends by itself after `lasts_s`, or else with all others when peace comes."""
+    """A fault on one host that ends after `lasts_s` seconds, or when the scenario ends all faults."""
 
     lasts_s: Seconds | None = None
 
 
 class MemberAct(NodeAct, frozen=True, kw_only=True):
-    """Something that the computer's owner does there, while its node is up and belongs to the group."""
+    """An operation by a host's owner. It applies only while the node is up and has joined the group."""
 
     def do(self, stage: Stage) -> bool:
         computer = stage.member(self.node)
@@ -150,7 +161,7 @@ class MemberAct(NodeAct, frozen=True, kw_only=True):
 
 
 class Gives(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a computer gives, where it differs from giving everything. `agents` are names of `AgentKind`."""
+    """Changes to a node's contribution settings. A field that is None leaves its setting unchanged."""
 
     agents: tuple[AgentKind, ...] | None = None
     environments: tuple[str, ...] | None = None
@@ -162,53 +173,53 @@ class Gives(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     paused: bool | None = None
 
     def applied_to(self, contribution: Contribution) -> Contribution:
-        """The contribution with what is said here."""
+        """Return `contribution` with every field replaced that is set here."""
         said = {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
         return msgspec.structs.replace(contribution, **said)
 
 
 class Stage:
-    """What acts work on: a simulated group, its computers and services by name, and taking faults back.
+    """The state that scenario actions work on: the group, hosts and services by name, and the active faults.
 
-    Invariant: `peace` takes back everything that acts did to wires, computers, disks, environments and contributions, except
-    what the world cannot take back (a wiped disk, a clock that was set, who left, what was asked of services).
+    `end_all_faults` undoes everything that actions did to the network, hosts, disks, environments and
+    contributions. It cannot undo wiped disks, clock changes, departures or changes to services.
     """
 
     def __init__(self, group: SimGroup) -> None:
         self.group = group
         self.services: dict[str, ServiceId] = {}
         self.owners: dict[str, str] = {}
-        """The computer at which each service was created, by name."""
+        """The name of the host on which each service was created, by service name."""
         self.clients: dict[str, Clients] = {}
-        """Of each service that keeps data."""
+        """The simulated clients of each stateful service, by service name."""
         self.stopping: dict[Computer, int] = {}
-        """Who was asked to stop, and in which of its starts."""
+        """The hosts that were asked to stop, each with its start count at that time."""
         self.write_every_s = 0.5
         self.creating: dict[str, None] = {}
         self.left: dict[str, None] = {}
-        """The computers that left for good."""
+        """The names of the hosts that left the group permanently."""
         self.invited_by: dict[str, str] = {}
-        """By whose computer those that joined later were invited."""
+        """The name of the inviting host, for each host that joined during the scenario."""
         self.tickets: dict[str, TicketText] = {}
-        """With which ticket they came."""
+        """The join token of each host that joined during the scenario."""
         self.made_guests: dict[MemberId, None] = {}
-        """Of whom somebody asked that they be guests."""
+        """The members for whom the guest role was requested."""
         self.out_of_the_group = False
-        """Whether somebody asked for a computer or a member to be taken out."""
+        """Whether any action requested the removal of a node or a member."""
         self.acts: dict[str, int] = {}
-        """How many acts of each kind found something to do."""
+        """The number of actions of each kind that had an effect."""
         self.log: list[str] = []
         self.over = False
-        """Whether peace has come."""
+        """Whether `end_all_faults` has been called."""
         self._gave: dict[str, Contribution] = {}
         self._lines: dict[str, Line] = {}
         self._rules: list[Rule] = []
         self._versions = 0
 
-    # -- acts -----------------------------------------------------------------------------------------------
+    # -- actions --------------------------------------------------------------------------------------------
 
     def perform(self, act: Act) -> None:
-        """Its time has come."""
+        """Perform an action now, count it if it had an effect, and log it."""
         act = self._cast(act)
         done = act.do(self)
         if done:
@@ -221,7 +232,7 @@ class Stage:
         self.log.append(f"{self.now_s:9.3f} {act.kind} {said}{'' if done else ' (nothing to do)'}")
 
     def _cast(self, act: Act) -> Act:
-        """The act with the computers that play its `PARTS` now."""
+        """Return the action with each of the `ROLE_ALIASES` replaced by the host that has the role now."""
         clients = next(iter(self.clients.values()), None)
         if clients is None:
             return act
@@ -240,7 +251,10 @@ class Stage:
         return self.group.world.now_s
 
     def after(self, seconds: float | None, call: Callable[..., Any], *arguments: Any) -> None:
-        """Do that later, unless peace comes before; with None, peace will see to it."""
+        """Schedule `call(*arguments)` after `seconds`, unless all faults have been ended by then.
+
+        With None, nothing is scheduled, which leaves the fault to `end_all_faults`.
+        """
         if seconds is not None:
             self.group.world.after(seconds, self._unless_over, call, arguments)
 
@@ -248,44 +262,50 @@ class Stage:
         if not self.over:
             call(*arguments)
 
-    # -- computers ------------------------------------------------------------------------------------------
+    # -- hosts ----------------------------------------------------------------------------------------------
 
     def computer(self, name: str) -> Computer | None:
-        """The computer of that name, unless there is none or it left."""
+        """Return the host with this name, or None if it does not exist or has left the group."""
         if name in self.left:
             return None
         return next((one for one in self.group.computers if one.name == name), None)
 
     def member(self, name: str) -> Computer | None:
-        """The computer of that name, if its node is up and belongs to the group."""
+        """Return the host with this name if its node is up and has joined the group, and otherwise None."""
         computer = self.computer(name)
         return computer if computer is not None and computer.up and self.group.joined(computer) else None
 
     def others(self, names: Sequence[str]) -> tuple[str, ...]:
-        """The names of all other computers."""
+        """Return the names of all hosts that are not in `names`."""
         return tuple(one.name for one in self.group.computers if one.name not in names)
 
     def start(self, computer: Computer) -> bool:
-        """Start its node, unless it left."""
+        """Start the host's node and return True, or return False if the host has left the group."""
         if computer.name in self.left:
             return False
         computer.start()
         return True
 
     def restart_stopped(self) -> bool:
-        """Start those whose goodbye has outlasted the faults; whether nobody stops or stands still any more."""
+        """Restart the hosts whose graceful shutdown finished after the faults ended.
+
+        Returns:
+            Whether no host is still shutting down or paused.
+        """
         going = all(one.up or not one.runs for one in self.group.computers)
         return going and all(
             not self.start(one) or one.starts > start for one, start in self.stopping.items()
         )
 
     def introduce(self, computer: Computer) -> None:
-        """Its settings name all others, as after a time in the group."""
+        """Put the addresses of all other hosts into the host's settings, as a long-time member would have
+        them.
+        """
         others = [one for one in self.group.computers if one is not computer and one.name not in self.left]
         computer.settings.peers = tuple((one.node, (one.address,)) for one in others)
 
     def set_line(self, computer: Computer, line: Line) -> None:
-        """Its line is such from now on."""
+        """Change the delay, loss and bandwidth of the host's connection."""
         computer.line = line
         self.group.network.changed()
 
@@ -293,7 +313,9 @@ class Stage:
         self.set_line(computer, self._lines.get(computer.name, computer.line))
 
     def mend_environment(self, computer: Computer) -> None:
-        """What is started from now on behaves. What flaps would do so for ever: it ends."""
+        """Make future replicas on the host well-behaved, and crash flapping ones, which would never stop
+        flapping.
+        """
         environment = computer.environment
         if environment.behaviour.flap_s is not None:
             for service in self.group.services:
@@ -301,23 +323,23 @@ class Stage:
         environment.behaviour = WELL_BEHAVED
 
     def gave(self, computer: Computer) -> Contribution:
-        """What it gave at first."""
+        """Return the host's contribution as it was before any action changed it."""
         return self._gave.get(computer.name, computer.settings.contribution)
 
     def give_again(self, computer: Computer) -> None:
-        """The owner gives again what was given at first."""
+        """Restore the host's initial contribution, unless the host has left the group."""
         if computer.name not in self.left and computer.settings.contribution != self.gave(computer):
             computer.contribute(self.gave(computer))
 
     def note(self, computer: Computer) -> None:
-        """Remember how it was before anything happened to it."""
+        """Save the host's contribution and network profile, so that they can be restored after faults."""
         self._gave[computer.name] = computer.settings.contribution
         self._lines[computer.name] = computer.line
 
-    # -- wires ----------------------------------------------------------------------------------------------
+    # -- network --------------------------------------------------------------------------------------------
 
     def impose(self, rule: Rule, lasts_s: float | None) -> None:
-        """The rule holds for so long, or until peace."""
+        """Activate a network rule for `lasts_s` seconds, or until all faults end if that is None."""
         self._rules.append(self.group.network.add(rule))
         self.after(lasts_s, self._lift, rule)
 
@@ -329,7 +351,9 @@ class Stage:
     # -- services -------------------------------------------------------------------------------------------
 
     def with_replicas(self, name: str, node: str | None) -> list[tuple[Computer, ServiceId]]:
-        """Where replicas of the service run, or only whether one runs there."""
+        """Return the host and service ID wherever the named service runs, or only on the host `node` if
+        given.
+        """
         service = self.services.get(name)
         if service is None:
             return []
@@ -340,7 +364,7 @@ class Stage:
         ]
 
     def created(self, name: str, service: ServiceId, computer: Computer, keeps: Keeps | None = None) -> None:
-        """The service exists."""
+        """Record that a service was created on `host`, and start simulated clients if it has a volume."""
         self.services[name] = self.services.get(name, service)
         self.group.services[service] = name
         self.owners[name] = computer.name
@@ -352,7 +376,7 @@ class Stage:
     def create(
         self, name: str, computer: Computer, replicas: int, object_bytes: int, *, active: bool
     ) -> None:
-        """Put the object, have it copied, create the service."""
+        """Begin to store and replicate a service's object and then create the service, without waiting."""
         self.creating[name] = None
         creation = self.group.creation(name, computer, replicas, object_bytes, active)
 
@@ -369,7 +393,7 @@ class Stage:
         self.when_answered(computer.ask(PlaceObject(object_id, object_bytes)), placed)
 
     def modify(self, name: str, service: ServiceId, computer: Computer) -> None:
-        """Put another object and ask for a new version with it."""
+        """Store a new object and request a new version of the service that uses it, without waiting."""
         found = computer.core.catalogue.service(service)
         assert found is not None, "the act looked"
         self._versions += 1
@@ -381,16 +405,18 @@ class Stage:
         self.when_answered(placing, lambda _: computer.ask(ModifyService(service, changed)))
 
     def when_answered(self, asked: Asked, call: Callable[..., Any], *arguments: Any) -> None:
-        """Call with what was asked (and the arguments) once it is answered."""
+        """Call `call(pending, *arguments)` once the request has a response."""
         if asked.answered:
             call(asked, *arguments)
         else:
             self.group.world.after(POLL_S, self.when_answered, asked, call, *arguments)
 
-    # -- people ---------------------------------------------------------------------------------------------
+    # -- members --------------------------------------------------------------------------------------------
 
     def let_join(self, asked: Asked, name: str, inviter: Computer, own: bool, gives: Gives) -> None:
-        """Somebody got a ticket: the new computer is started with it."""
+        """Create and start the host `name` with the join token that `pending` returned, if it
+        returned one.
+        """
         if not isinstance(asked.result, TicketIssued) or self.computer(name) is not None:
             return
         person = self.group.owner(inviter) if own else None
@@ -401,8 +427,10 @@ class Stage:
         joiner.start()
 
     def is_void(self, name: str, members: Sequence[Computer]) -> bool:
-        """Whether nobody can let that joiner in: its inviter left, was made a guest and may bring no new people, or lost
-        its disk and with it the only record of the ticket.
+        """Return whether the join token of the host `name` can no longer be redeemed.
+
+        That is the case if its inviter left, became a guest and may not invite new members, or lost the disk
+        with the only record of the token.
         """
         inviter, ticket = self.invited_by.get(name), self.tickets.get(name)
         if inviter is None or ticket is None:
@@ -415,7 +443,7 @@ class Stage:
         return inviter in self.left or (unknown and any(one.wiped for one in members if one.name == inviter))
 
     def leave(self, computer: Computer, drain_s: float) -> None:
-        """Drain, depart, say goodbye, delete."""
+        """Drain the host for `drain_s` seconds, and then leave the group, stop the node and wipe the disk."""
         computer.contribute(msgspec.structs.replace(computer.settings.contribution, draining=True))
         self.after(drain_s, self._depart, computer)
 
@@ -425,13 +453,13 @@ class Stage:
 
     def _stop_for_good(self, asked: Asked, computer: Computer) -> None:
         computer.stop()
-        # Goodbye takes a moment of its own; then the folder is deleted.
+        # The data directory is deleted only after the graceful shutdown has finished.
         self.group.world.after(computer.config.goodbye_s + POLL_S, computer.wipe)
 
-    # -- peace ----------------------------------------------------------------------------------------------
+    # -- recovery -------------------------------------------------------------------------------------------
 
     def peace(self) -> None:
-        """Every fault ends, every computer that did not leave runs, and gives what it gave at first."""
+        """End every fault, and start every remaining host with its initial contribution."""
         group = self.group
         self.over = True
         group.heal()
@@ -453,11 +481,12 @@ class Stage:
             self.give_again(computer)
 
 
-# -- what happens to computers --------------------------------------------------------------------------------
+# -- host faults
+# ----------------------------------------------------------------------------------------------
 
 
 class PowerOff(Fault, frozen=True, kw_only=True):
-    """The plug is pulled; after `lasts_s` the computer is switched on."""
+    """An action that cuts a host's power and restarts it after `lasts_s` seconds."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if not computer.powered:
@@ -468,7 +497,10 @@ class PowerOff(Fault, frozen=True, kw_only=True):
 
 
 class Kill(Fault, frozen=True, kw_only=True):
-    """The node's process is killed, replicas go on; after `lasts_s` it is started."""
+    """An action that kills the node process and restarts it after `lasts_s` seconds.
+
+    Replicas keep running.
+    """
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if not computer.runs:
@@ -479,7 +511,10 @@ class Kill(Fault, frozen=True, kw_only=True):
 
 
 class CrashAtEffect(Fault, frozen=True, kw_only=True):
-    """The node dies just before its `number`-th effect of that kind from now on, as by `kill` or `power-off`."""
+    """An action that crashes a node just before an effect of the kind `effect`, after letting `number` pass.
+
+    With `power`, the host loses power. Otherwise only the node process is killed.
+    """
 
     number: EffectNumber
     effect: EffectKind = "any"
@@ -509,7 +544,7 @@ class CrashAtEffect(Fault, frozen=True, kw_only=True):
 
 
 class Stop(Fault, frozen=True, kw_only=True):
-    """The node is ended in order and says goodbye; after `lasts_s` it is started."""
+    """An action that shuts a node down gracefully and restarts it after `lasts_s` seconds."""
 
     keep_replicas: bool = False
 
@@ -523,14 +558,14 @@ class Stop(Fault, frozen=True, kw_only=True):
 
 
 class Start(NodeAct, frozen=True, kw_only=True):
-    """The node is started, its computer switched on or woken up for it."""
+    """An action that starts a node, powering on or resuming its host if necessary."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         return not computer.up and stage.start(computer)
 
 
 class Suspend(Fault, frozen=True, kw_only=True):
-    """The lid closes, and opens after `lasts_s`."""
+    """An action that suspends a host, like closing a laptop, and resumes it after `lasts_s` seconds."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if not computer.awake:
@@ -541,7 +576,7 @@ class Suspend(Fault, frozen=True, kw_only=True):
 
 
 class Stall(NodeAct, frozen=True, kw_only=True):
-    """The node's process gets no time for so many seconds."""
+    """An action that pauses the node process once, for `seconds`."""
 
     seconds: Seconds
 
@@ -553,7 +588,9 @@ class Stall(NodeAct, frozen=True, kw_only=True):
 
 
 class Slow(Fault, frozen=True, kw_only=True):
-    """A starved computer: again and again its process stands still for `stall_s`, with `between_s` in between."""
+    """An action that repeatedly pauses the node process for `stall_s` seconds, with `between_s` between
+    pauses.
+    """
 
     stall_s: Seconds = 0.8
     between_s: Annotated[float, Meta(ge=0.05, le=3600.0)] = 0.4
@@ -571,7 +608,7 @@ class Slow(Fault, frozen=True, kw_only=True):
 
 
 class Wipe(Fault, frozen=True, kw_only=True):
-    """The disk breaks and is replaced by an empty one; the node's key and the others' addresses are kept."""
+    """An action that replaces a host's disk with an empty one. The node key and peer addresses are kept."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         stage.introduce(computer)
@@ -581,9 +618,10 @@ class Wipe(Fault, frozen=True, kw_only=True):
 
 
 class OldDisk(NodeAct, frozen=True, kw_only=True):
-    """A backup of the disk is taken now; after `returns_s` the node is started with it, and forks its logs.
+    """An action that backs up a host's disk now and restarts from the backup after `restore_after_s` seconds.
 
-    Kept data may then part into two histories, unless it is `noticed`: the scenario sees to it that somebody is there who knows better.
+    The node's logs fork as a result. Volumes are then allowed to diverge, unless `detected` says that the
+    scenario keeps a node online that can detect the rollback.
     """
 
     returns_s: Seconds
@@ -607,7 +645,7 @@ class OldDisk(NodeAct, frozen=True, kw_only=True):
 
 
 class FullDisk(Fault, frozen=True, kw_only=True):
-    """The disk takes no more; after `lasts_s` there is room again."""
+    """An action that fills a host's disk for `lasts_s` seconds."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         computer.disk.fill()
@@ -616,7 +654,7 @@ class FullDisk(Fault, frozen=True, kw_only=True):
 
 
 class SlowDisk(Fault, frozen=True, kw_only=True):
-    """Flushing takes `flush_s` at least and twice that on average: a crash then loses more."""
+    """An action that slows disk flushes to at least `flush_s` seconds, so that a crash loses more writes."""
 
     flush_s: Annotated[float, Meta(ge=0.0, le=30.0)] = 0.5
 
@@ -627,7 +665,9 @@ class SlowDisk(Fault, frozen=True, kw_only=True):
 
 
 class LyingDisk(Fault, frozen=True, kw_only=True):
-    """The disk says that it flushed when it did not: without power it loses the transactions of the last `lies_s`."""
+    """An action that makes a disk acknowledge flushes early: a power loss drops the last `window_s`
+    seconds.
+    """
 
     lies_s: Annotated[float, Meta(ge=0.0, le=3600.0)] = 2.0
 
@@ -638,7 +678,7 @@ class LyingDisk(Fault, frozen=True, kw_only=True):
 
 
 class DamageObjects(NodeAct, frozen=True, kw_only=True):
-    """Bits rot in every object on the disk; nobody knows until somebody reads them."""
+    """An action that silently corrupts every object on a host. The corruption is detected on read."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         for object_id in list(computer.objects.sizes):
@@ -647,7 +687,7 @@ class DamageObjects(NodeAct, frozen=True, kw_only=True):
 
 
 class Drift(NodeAct, frozen=True, kw_only=True):
-    """The computer's oscillator is wrong by `ppm` from now on."""
+    """An action that sets the error of a host's clock rate to `ppm` parts per million."""
 
     ppm: Annotated[float, Meta(ge=-100_000.0, le=100_000.0)]
 
@@ -657,7 +697,7 @@ class Drift(NodeAct, frozen=True, kw_only=True):
 
 
 class Jump(NodeAct, frozen=True, kw_only=True):
-    """Somebody sets the wall clock forward by so many seconds, or back."""
+    """An action that steps a host's wall clock by `seconds`, backward if negative."""
 
     seconds: Annotated[float, Meta(ge=-1e9, le=1e9)]
 
@@ -667,7 +707,7 @@ class Jump(NodeAct, frozen=True, kw_only=True):
 
 
 class Move(NodeAct, frozen=True, kw_only=True):
-    """The computer is at another address from now on, as when a router gives it a new one."""
+    """An action that moves a host to a new address, as a new DHCP lease would."""
 
     address: Annotated[str, Meta(pattern=r"^[0-9.]+:[0-9]+$")]
 
@@ -678,16 +718,17 @@ class Move(NodeAct, frozen=True, kw_only=True):
         return True
 
 
-# -- what happens on the wires --------------------------------------------------------------------------------
+# -- network faults
+# -------------------------------------------------------------------------------------------
 
 
 class WireAct(Act, frozen=True, kw_only=True):
-    """A rule for the wires that ends after `lasts_s`, or else when peace comes."""
+    """An action that applies a network rule for `lasts_s` seconds, or until the scenario ends all faults."""
 
     lasts_s: Seconds | None = None
 
     def rule(self, stage: Stage) -> Rule:
-        """The rule that holds meanwhile."""
+        """Return the network rule that implements this fault."""
         raise NotImplementedError
 
     def do(self, stage: Stage) -> bool:
@@ -696,7 +737,7 @@ class WireAct(Act, frozen=True, kw_only=True):
 
 
 class CutInTwo(WireAct, frozen=True, kw_only=True):
-    """`side` and all the others do not reach each other."""
+    """An action that partitions the hosts in `side` from all other hosts."""
 
     side: tuple[NodeName, ...]
 
@@ -708,7 +749,7 @@ class CutInTwo(WireAct, frozen=True, kw_only=True):
 
 
 class Bridge(WireAct, frozen=True, kw_only=True):
-    """`one` and `other` do not reach each other, but everybody else reaches both."""
+    """An action that partitions the hosts in `one` from those in `other`. The remaining hosts reach both."""
 
     one: tuple[NodeName, ...]
     other: tuple[NodeName, ...]
@@ -721,7 +762,9 @@ class Bridge(WireAct, frozen=True, kw_only=True):
 
 
 class OneWay(WireAct, frozen=True, kw_only=True):
-    """Nothing gets from the sources to the targets (empty: to anybody else); the other direction works."""
+    """An action that blocks packets from `sources` to `targets` (all others if empty), but not the
+    reverse.
+    """
 
     sources: tuple[NodeName, ...]
     targets: tuple[NodeName, ...] = ()
@@ -734,7 +777,7 @@ class OneWay(WireAct, frozen=True, kw_only=True):
 
 
 class Deaf(WireAct, frozen=True, kw_only=True):
-    """The computer can send but not hear."""
+    """An action that blocks all packets to a host, which can still send."""
 
     node: NodeName
 
@@ -746,7 +789,10 @@ class Deaf(WireAct, frozen=True, kw_only=True):
 
 
 class Disturbance(Rule):
-    """Random parcels are repeated or late. Late datagrams are overtaken by later ones; frames too, if `in_order` is not."""
+    """A network rule that duplicates and delays random packets.
+
+    Later datagrams can overtake a delayed one. So can later frames, if `in_order` is False.
+    """
 
     def __init__(self, rng: Random, repeated: float, late: float, late_s: float, *, in_order: bool) -> None:
         self._rng = rng
@@ -763,9 +809,11 @@ class Disturbance(Rule):
 
 
 class Disturb(WireAct, frozen=True, kw_only=True):
-    """A share of all messages is `repeated`; a share is `late` by up to `late_s`, so that datagrams change order.
+    """An action that duplicates and delays random packets in the whole network.
 
-    Unless `in_order`, so do messages on links, as if links had broken and been made again in between.
+    `duplicated` and `late` are probabilities, and a late packet is delayed by up to `late_s` seconds, which
+    reorders datagrams. If `in_order` is False, frames on links are reordered too, as if the links had
+    reconnected.
     """
 
     repeated: Share = 0.0
@@ -779,7 +827,7 @@ class Disturb(WireAct, frozen=True, kw_only=True):
 
 
 class BadLine(Fault, frozen=True, kw_only=True):
-    """The computer's line loses a share of its packets, is slow, or both. What is not said stays as it is."""
+    """An action that degrades a host's connection. Fields that are None keep their current value."""
 
     loss: Annotated[float, Meta(ge=0.0, le=0.9)] | None = None
     delay_s: Annotated[float, Meta(ge=0.0, le=10.0)] | None = None
@@ -795,7 +843,7 @@ class BadLine(Fault, frozen=True, kw_only=True):
 
 
 class BreakLinks(NodeAct, frozen=True, kw_only=True):
-    """All links of the node break at once, with what was under way; new ones can be made."""
+    """An action that closes all of a node's links at once. The node can reconnect immediately."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         if computer.links is None or not computer.up:
@@ -804,11 +852,12 @@ class BreakLinks(NodeAct, frozen=True, kw_only=True):
         return True
 
 
-# -- what environments and replicas do wrong ------------------------------------------------------------------
+# -- environment and replica faults
+# ---------------------------------------------------------------------------
 
 
 class ServiceAct(Act, frozen=True, kw_only=True):
-    """An act upon a service, or upon its replicas."""
+    """An action that targets a service or its replicas, optionally on one host."""
 
     service: ServiceName
     node: NodeName | None = None
@@ -821,7 +870,7 @@ class ServiceAct(Act, frozen=True, kw_only=True):
 
 
 class CrashReplicas(ServiceAct, frozen=True, kw_only=True):
-    """They end by themselves."""
+    """An action that makes a service's replicas exit with an error, on all hosts or only on `node`."""
 
     def do(self, stage: Stage) -> bool:
         found = stage.with_replicas(self.service, self.node)
@@ -831,7 +880,7 @@ class CrashReplicas(ServiceAct, frozen=True, kw_only=True):
 
 
 class HangReplicas(ServiceAct, frozen=True, kw_only=True):
-    """They still run but answer nobody, for `lasts_s` or until peace."""
+    """An action that makes a service's replicas stop responding for `lasts_s` seconds, without exiting."""
 
     lasts_s: Seconds | None = None
 
@@ -844,8 +893,11 @@ class HangReplicas(ServiceAct, frozen=True, kw_only=True):
 
 
 class BadEnvironment(Fault, frozen=True, kw_only=True):
-    """Whatever is started on this computer behaves so. It crashes or hangs so long after it was ready, each time anew, or
-    `flap_s`: answers for so long, then hangs for so long, and so on.
+    """An action that makes the replicas started on a host slow or faulty. The fields are those of
+    `ReplicaBehavior`.
+
+    `crash_after_s` and `hang_after_s` count from when a replica becomes ready. `flap_s` gives the seconds of
+    serving and of hanging, which alternate.
     """
 
     prepare_s: Annotated[float, Meta(ge=0.0, le=600.0)] = 0.05
@@ -869,7 +921,7 @@ class BadEnvironment(Fault, frozen=True, kw_only=True):
 
 
 class DetachEnvironments(NodeAct, frozen=True, kw_only=True):
-    """The environments' own programs die and are attached again after `seconds`; replicas go on meanwhile."""
+    """An action that crashes a host's environment programs for `seconds`. Replicas keep running."""
 
     seconds: Seconds
 
@@ -880,11 +932,12 @@ class DetachEnvironments(NodeAct, frozen=True, kw_only=True):
         return True
 
 
-# -- what members do with services ----------------------------------------------------------------------------
+# -- service operations
+# ---------------------------------------------------------------------------------------
 
 
 class Create(MemberAct, frozen=True, kw_only=True):
-    """The owner of the computer puts an object and creates a service with it."""
+    """An action in which a host's owner stores an object and creates a service from it."""
 
     service: ServiceName
     replicas: ReplicaCount = 1
@@ -902,7 +955,9 @@ class Create(MemberAct, frozen=True, kw_only=True):
 
 
 class Change(ServiceAct, frozen=True, kw_only=True):
-    """A change of a service, asked for at a node: its owner's, unless another is named."""
+    """An action that requests a change to a service on the host `node`, by default the one that
+    created it.
+    """
 
     def do(self, stage: Stage) -> bool:
         service = stage.services.get(self.service)
@@ -910,17 +965,17 @@ class Change(ServiceAct, frozen=True, kw_only=True):
         return service is not None and computer is not None and self.change(service, computer, stage)
 
     def change(self, service: ServiceId, computer: Computer, stage: Stage) -> bool:
-        """Ask for it."""
+        """Submit the change on `host`, and return False if it did not apply."""
         computer.ask(self.request(service))
         return True
 
     def request(self, service: ServiceId) -> Request:
-        """What is asked."""
+        """Return the request that makes this change."""
         raise NotImplementedError
 
 
 class Modify(Change, frozen=True, kw_only=True):
-    """A new version of the service, with another object."""
+    """An action that deploys a new version of a service with a new object."""
 
     def change(self, service: ServiceId, computer: Computer, stage: Stage) -> bool:
         if computer.core.catalogue.service(service) is None:
@@ -930,7 +985,7 @@ class Modify(Change, frozen=True, kw_only=True):
 
 
 class Scale(Change, frozen=True, kw_only=True):
-    """Another number of replicas."""
+    """An action that sets a service's number of replicas."""
 
     replicas: ReplicaCount
 
@@ -939,31 +994,32 @@ class Scale(Change, frozen=True, kw_only=True):
 
 
 class Activate(Change, frozen=True, kw_only=True):
-    """The service shall run."""
+    """An action that activates a service."""
 
     def request(self, service: ServiceId) -> Request:
         return SetActive(service, True)
 
 
 class Deactivate(Change, frozen=True, kw_only=True):
-    """The service shall not run."""
+    """An action that deactivates a service."""
 
     def request(self, service: ServiceId) -> Request:
         return SetActive(service, False)
 
 
 class Eliminate(Change, frozen=True, kw_only=True):
-    """The service is removed for good."""
+    """An action that removes a service permanently."""
 
     def request(self, service: ServiceId) -> Request:
         return EliminateService(service)
 
 
-# -- what happens to kept data --------------------------------------------------------------------------------
+# -- volume operations and faults
+# -----------------------------------------------------------------------------
 
 
 class Write(Act, frozen=True, kw_only=True):
-    """Somebody adds a note just now, wherever a program runs that keeps data."""
+    """An action that sends one write to every host that runs a stateful service."""
 
     def do(self, stage: Stage) -> bool:
         for clients in stage.clients.values():
@@ -972,7 +1028,7 @@ class Write(Act, frozen=True, kw_only=True):
 
 
 class Keep(Change, frozen=True, kw_only=True):
-    """A new version of a service that keeps data, with so many `seats` or such `writes`."""
+    """An action that changes a service's number of volume replicas, its consistency mode, or both."""
 
     seats: SeatCount | None = None
     writes: Writes | None = None
@@ -991,7 +1047,7 @@ class Keep(Change, frozen=True, kw_only=True):
 
 
 class TakeOver(Change, frozen=True, kw_only=True):
-    """A person decides that the service goes on from what the computer `to` has."""
+    """An action that forces a failover, so that the service continues from the data on the host `to`."""
 
     to: NodeName
 
@@ -1006,7 +1062,9 @@ class TakeOver(Change, frozen=True, kw_only=True):
 
 
 class HoldProgram(Change, frozen=True, kw_only=True):
-    """The program is stopped for so many seconds while its computer keeps the pen, as for a restore."""
+    """An action that stops a service's program for `seconds` while its host stays primary, as a
+    restore does.
+    """
 
     seconds: Seconds
 
@@ -1015,7 +1073,7 @@ class HoldProgram(Change, frozen=True, kw_only=True):
 
 
 class DamageSeat(MemberAct, frozen=True, kw_only=True):
-    """The computer finds that the data which it keeps are damaged."""
+    """An action that makes a host detect corruption in all of its volume replicas."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         for service in computer.seats.disk:
@@ -1024,7 +1082,10 @@ class DamageSeat(MemberAct, frozen=True, kw_only=True):
 
 
 class LoseSegments(WireAct, frozen=True, kw_only=True):
-    """No data of other seats reach the computer, and no word that they kept any; all else does."""
+    """An action that drops volume replication data and acknowledgments sent to a host.
+
+    Other traffic passes.
+    """
 
     node: NodeName
 
@@ -1036,7 +1097,7 @@ class LoseSegments(WireAct, frozen=True, kw_only=True):
 
 
 class HangFreezes(Fault, frozen=True, kw_only=True):
-    """No cut of a frozen program comes to its end on this computer."""
+    """An action that makes every change capture on a host hang while the program is frozen."""
 
     def upon(self, computer: Computer, stage: Stage) -> bool:
         computer.seats.freezes_hang = True
@@ -1059,8 +1120,10 @@ PEN_CELLS = "pen/"
 
 
 class Ambush(Act, frozen=True, kw_only=True):
-    """Lies in wait for a `moment` in the passing of a pen, and lets `number` of them go by. `after_s` later the `blow` falls on
-    the computer where it came, for `lasts_s`. A `vote` is any write of what a seat has promised, or of its list of seats.
+    """An action that injects a fault when some host reaches a given step of a volume failover.
+
+    The first `number` occurrences of `step` are skipped. `after_s` seconds after the next one, `fault` hits
+    that host for `lasts_s` seconds. The step `vote` is any write of a voter's promise or configuration.
     """
 
     moment: Moment
@@ -1075,7 +1138,9 @@ class Ambush(Act, frozen=True, kw_only=True):
 
 
 def blow(kind: Blow, node: str, at_s: float, lasts_s: float | None) -> AnyAct:
-    """The act by which that blow falls on one computer."""
+    """Return the action that injects a fault of this kind on the host `node` at `at_s`, for `lasts_s`
+    seconds.
+    """
     blows: dict[Blow, AnyAct] = {
         "power-off": PowerOff(at_s=at_s, node=node, lasts_s=lasts_s),
         "kill": Kill(at_s=at_s, node=node, lasts_s=lasts_s),
@@ -1089,7 +1154,7 @@ def blow(kind: Blow, node: str, at_s: float, lasts_s: float | None) -> AnyAct:
 
 
 class Lurking(Observer):
-    """An `Ambush` that waits."""
+    """The observer that waits for the step of a `TriggeredFault` and then injects the fault."""
 
     def __init__(self, ambush: Ambush, stage: Stage) -> None:
         self._ambush = ambush
@@ -1110,11 +1175,12 @@ class Lurking(Observer):
         self._left -= 1
 
 
-# -- what members do with their computers, and with each other ------------------------------------------------
+# -- membership, contribution and messaging
+# -------------------------------------------------------------------
 
 
 class Contribute(Fault, frozen=True, kw_only=True):
-    """The owner decides anew what the computer gives, for `lasts_s` or until peace."""
+    """An action that changes a host's contribution for `lasts_s` seconds, or until all faults end."""
 
     gives: Gives
 
@@ -1125,7 +1191,9 @@ class Contribute(Fault, frozen=True, kw_only=True):
 
 
 class Leave(MemberAct, frozen=True, kw_only=True):
-    """The computer leaves as `colla group leave` lets it: it drains for `drain_s`, says goodbye, and its files are deleted."""
+    """An action that runs `colla group leave`: drain for `drain_s` seconds, shut down, and delete all
+    data.
+    """
 
     drain_s: Annotated[float, Meta(ge=0.0, le=3600.0)] = 5.0
 
@@ -1135,9 +1203,9 @@ class Leave(MemberAct, frozen=True, kw_only=True):
 
 
 class Join(Act, frozen=True, kw_only=True):
-    """A new member gets a ticket from `via` and starts `node`, which is a new computer.
+    """An action that creates an invite on the host `via` and joins a new host called `node` with it.
 
-    With `own`, it is one more computer of the member who owns `via`.
+    The new host belongs to a new member, or with `own` to the owner of `via`.
     """
 
     node: NodeName
@@ -1158,7 +1226,9 @@ class Join(Act, frozen=True, kw_only=True):
 
 
 class Say(MemberAct, frozen=True, kw_only=True):
-    """The computer's owner sends a message to the owners of others, or to everybody (`to` empty)."""
+    """An action that sends a message to the owners of the hosts in `to`, or to all members if `to` is
+    empty.
+    """
 
     to: tuple[NodeName, ...] = ()
     text: Annotated[str, Meta(min_length=1, max_length=200)] = "hello"
@@ -1175,7 +1245,7 @@ class Say(MemberAct, frozen=True, kw_only=True):
 
 
 class Publish(MemberAct, frozen=True, kw_only=True):
-    """A program on the computer publishes an event."""
+    """An action in which a program on a host publishes an event."""
 
     topic: Annotated[str, Meta(pattern=r"^[a-z]{1,20}$")] = "news"
 
@@ -1185,7 +1255,7 @@ class Publish(MemberAct, frozen=True, kw_only=True):
 
 
 class NameAnObject(MemberAct, frozen=True, kw_only=True):
-    """The owner puts a file of the group's: an object and a path to it."""
+    """An action that stores an object and gives it a path in the group's shared files."""
 
     path: Annotated[str, Meta(pattern=r"^[a-z0-9/]{1,60}$")]
     size_bytes: Annotated[int, Meta(ge=1, le=1 << 30)] = 5000
@@ -1198,7 +1268,7 @@ class NameAnObject(MemberAct, frozen=True, kw_only=True):
 
 
 class Administer(NodeAct, frozen=True, kw_only=True):
-    """Something that `by` decides about a computer or its owner."""
+    """An administrative request about the host `node` or its owner, made on the host `by`."""
 
     by: NodeName
 
@@ -1214,12 +1284,12 @@ class Administer(NodeAct, frozen=True, kw_only=True):
         return True
 
     def request(self, computer: Computer, stage: Stage) -> Request:
-        """What is asked."""
+        """Return the administrative request about `host`."""
         raise NotImplementedError
 
 
 class Rename(Administer, frozen=True, kw_only=True):
-    """The computer is called otherwise."""
+    """An action that renames a node."""
 
     name: Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,30}$")]
 
@@ -1228,7 +1298,7 @@ class Rename(Administer, frozen=True, kw_only=True):
 
 
 class Appoint(Administer, frozen=True, kw_only=True):
-    """The computer's owner has another role from now on."""
+    """An action that changes the role of a host's owner."""
 
     role: Role
 
@@ -1243,14 +1313,14 @@ class Appoint(Administer, frozen=True, kw_only=True):
 
 
 class Retire(Administer, frozen=True, kw_only=True):
-    """The computer is taken out of the group, its owner stays."""
+    """An action that removes a node from the group. Its owner remains a member."""
 
     def request(self, computer: Computer, stage: Stage) -> Request:
         return RetireComputer(computer.node)
 
 
 class Remove(Administer, frozen=True, kw_only=True):
-    """The computer's owner is removed from the group, with all computers."""
+    """An action that removes a host's owner from the group, with all of that member's nodes."""
 
     def request(self, computer: Computer, stage: Stage) -> Request:
         return RemoveMember(stage.group.owner(computer).id)

@@ -1,11 +1,14 @@
-"""The seats of one computer, and a program that appends numbered notes: what `node/data` and the follower do, in virtual time.
+"""Simulated volume replicas, and a program that appends numbered notes to its volume.
 
-A state of the data is the tuple of its notes. A seat does what `SeatEffect` asks and no more: whatever the contract leaves to the
-core is left undone here, so that a mistake of the core shows.
+This is the virtual-time counterpart of `node/volumes` and the capture sidecar. A volume's state is the tuple
+of its notes. A volume replica does exactly what the core's effects ask. It performs no check that the
+contract leaves to the core, so that the core's bugs become visible.
 
-Invariants: a seat's writes reach its disk one after the other; the one under way at a crash is found whole or not at all; nobody
-is told of a position before it is synced. Seats do nothing while the node's process stands still, and are fenced when it has died.
-Programs and their folders outlive that process, and are gone with the power.
+Invariants:
+- Writes reach the disk one at a time, and the one in flight at a crash is applied completely or not at all.
+- A position is never reported before it is synced.
+- Volume replicas do nothing while the node process is paused, and are fenced after it dies.
+- Programs and their live directories survive the node process, but not a power loss.
 """
 
 from __future__ import annotations
@@ -52,26 +55,28 @@ from colla.sim.node_process import Process
 from colla.sim.world import Clock, World
 
 NOTE_BYTES = 600
-"""What one note takes on the line."""
+"""The size of one note on the network."""
 FOLLOW_S = 0.002
-"""The follower has read a commit so long after it was asked."""
+"""The seconds that the capture sidecar takes to read a commit."""
 PAUSES_BETWEEN_CUTS = 9
 THAW_S = 1.0
-"""The watchdog ends a freeze after so long, and the cut is given up."""
+"""The seconds after which the watchdog thaws a frozen program and the capture is abandoned."""
 AGAIN_S = 0.5
-"""What was not answered is sent again so long after it should have arrived."""
+"""An unanswered message is sent again this many seconds after it should have arrived."""
 FETCH_TRIES = 10
 CHANGES_EVERY_S = 1.0
 HELD_MAX = 256
-"""Answers that wait at one door; of more, the oldest are given up."""
+"""The most responses that wait at one output gate. The oldest is dropped first."""
 FULL = "the disk is full"
 
 Notes = tuple[int, ...]
 
 
 class Habit(msgspec.Struct, frozen=True):
-    """What a program that keeps data is like. `size_bytes`: its data beside the notes, which a first copy has to carry.
-    `pause_s`: it goes by cuts that freeze it for so long; 0: it is followed.
+    """The behavior of a simulated stateful program.
+
+    `size_bytes` is the size of its data apart from the notes, which an initial copy must transfer. `pause_s`
+    is how long each capture freezes the program; 0 means that changes are captured without freezing.
     """
 
     size_bytes: int = 20_000
@@ -80,7 +85,7 @@ class Habit(msgspec.Struct, frozen=True):
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """What a seat has on its disk."""
+    """The contents of a simulated volume replica on disk."""
 
     position: Position = NOWHERE
     notes: Notes = ()
@@ -88,7 +93,7 @@ class Kept(msgspec.Struct, frozen=True):
     branches: tuple[tuple[Branch, Notes], ...] = ()
 
     def has(self, note: int) -> bool:
-        """Whether the note is in the state or in a branch."""
+        """Return whether the note is in the current state or in any branch."""
         return note in self.notes or any(note in notes for _, notes in self.branches)
 
 
@@ -96,23 +101,29 @@ NOTHING = Kept()
 
 
 class Segment(Message, frozen=True):
-    """All that seats send each other, as rules of the network see it."""
+    """A placeholder message that stands for all replication traffic, so that network rules can match it."""
 
 
 @dataclass(slots=True, eq=False)
 class Program:
-    """The live folders of one replica. `answered`: how many of its notes an answer has followed, or needs not."""
+    """The live data of a running stateful program.
+
+    `answered` counts the notes that a response has already covered, or that need none.
+    """
 
     replica: ReplicaId
     notes: Notes
     answered: int
     frozen_s: float | None = None
-    """Since when it is frozen."""
+    """The virtual time at which the program was frozen, or None while it runs."""
 
 
 @dataclass(slots=True, eq=False)
 class Held:
-    """An answer of a program that shows these notes. `number`: the segment on which it rests, once that is logged."""
+    """A response that contains `notes` and waits at the output gate.
+
+    `number` is the segment that must be confirmed before the response leaves, or None until that is logged.
+    """
 
     program: Program
     notes: Notes
@@ -122,7 +133,11 @@ class Held:
 
 @dataclass(slots=True, eq=False)
 class Feed:
-    """A writer's stream to one seat. `stance`: that seat's when it last acknowledged `kept`; the stream ends with it."""
+    """The primary's replication stream to one standby.
+
+    `role` is the standby's role object at the time it acknowledged `acknowledged`. The acknowledgment is void
+    once that role is replaced.
+    """
 
     node: NodeId
     kept: Position = NOWHERE
@@ -132,7 +147,10 @@ class Feed:
 
 @dataclass(slots=True, eq=False)
 class Stance:
-    """A seat from one effect to the next: whatever was begun under another stance is void. Fenced without a ballot."""
+    """The role of a volume replica between two effects. With neither ballot set, the replica is fenced.
+
+    Work that was started under an earlier role object is discarded.
+    """
 
     follows: PenBallot | None = None
     writes: PenBallot | None = None
@@ -143,7 +161,7 @@ class Stance:
 
 
 class SeatedComputer(Station, Protocol):
-    """What seats need of their computer."""
+    """The part of a simulated host that its volume replicas use."""
 
     name: str
     node: NodeId
@@ -166,7 +184,7 @@ class SeatedComputer(Station, Protocol):
 
 
 class Seats:
-    """See the module's docstring."""
+    """All simulated volume replicas and stateful programs of one host."""
 
     def __init__(self, computer: SeatedComputer, find: Callable[[NodeId], SeatedComputer | None]) -> None:
         self.computer = computer
@@ -179,23 +197,28 @@ class Seats:
         self._seats: dict[ServiceId, Seat] = {}
 
     def of(self, service: ServiceId) -> Seat:
-        """The seat as the node's process has it now."""
+        """Return the service's volume replica in the current node process, creating it on first use."""
         seat = self._seats.get(service)
         if seat is None:
             seat = self._seats[service] = Seat(self, service)
         return seat
 
     def kept(self, service: ServiceId) -> Kept:
-        """What is synced."""
+        """Return the synced state of the service's volume replica, which is empty if there is none."""
         return self.disk.get(service, NOTHING)
 
     def keep(self, service: ServiceId, kept: Kept, *, by_fault: bool = False) -> None:
-        """This is on the disk from now on."""
+        """Replace the synced state of the service's volume replica, and notify the observers.
+
+        `by_fault` marks a change that an injected fault caused, for which data loss is excused.
+        """
         before, self.disk[service] = self.kept(service), kept
         self.computer.seat_changed(service, before, by_fault=by_fault)
 
     def lay(self, effect: LaunchReplica) -> bool:
-        """Make the folders of a program that is about to start; whether there is a pen for it."""
+        """Give a program that is about to start its live data, and return False if this host is not the
+        primary.
+        """
         seat, program = self.of(effect.service), self.programs.get(effect.service)
         if program is not None and program.replica == effect.replica and seat.runs(program):
             return True
@@ -206,7 +229,9 @@ class Seats:
         return True
 
     def after_last_cut(self, tell: Callable[[Event], None], event: Event) -> None:
-        """Pass on what an environment tells; the end of a program only when all that it wrote is logged."""
+        """Forward an environment's event to `post_event`, delaying a program's exit until its writes are
+        logged.
+        """
         if isinstance(event, ReplicaExited | ReplicaStopped):
             for service, program in self.programs.items():
                 if program.replica == event.replica:
@@ -216,22 +241,22 @@ class Seats:
                     return
         tell(event)
 
-    # -- what happens to them -------------------------------------------------------------------------------
+    # -- faults ---------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """The node's process died."""
+        """Fence and discard all in-memory volume replicas, because the node process died."""
         seats, self._seats = self._seats, {}
         for seat in seats.values():
             seat.die()
 
     def restore(self, disk: dict[ServiceId, Kept]) -> None:
-        """Another disk, older or empty, stands in its place. Only while no process uses it."""
+        """Replace all synced states with those of an older or empty disk. No node process may be running."""
         for service in self.disk | disk:
             self.keep(service, disk.get(service, NOTHING), by_fault=True)
 
 
 class Seat:
-    """One seat in one life of the node's process."""
+    """One service's simulated volume replica, for the lifetime of one node process."""
 
     def __init__(self, seats: Seats, service: ServiceId) -> None:
         self.stance = Stance()
@@ -252,20 +277,23 @@ class Seat:
 
     @property
     def open(self) -> bool:
-        """Whether the door lets requests in and answers out."""
+        """Whether the output gate admits requests and releases responses now."""
         return not self.door.why_closed(self._computer.clock.boot_s())
 
     def runs(self, program: Program) -> bool:
         return program.replica in self._computer.environment.replicas
 
     def die(self) -> None:
-        """What was not synced may have reached the disk, or not."""
+        """Fence the replica after a process crash.
+
+        A write that was being synced survives with probability 0.5.
+        """
         self.stance = Stance()
         if self._syncing is not None and self._seats.rng.random() < 0.5:
             self._seats.keep(self._service, self._syncing)
 
     def damage(self) -> None:
-        """The seat finds that its state is not what it wrote."""
+        """Simulate the detection of corruption: drop the state, keep the branches, and tell the core."""
 
         def found(_: bool) -> None:
             self._seats.keep(self._service, Kept(branches=self.kept.branches), by_fault=True)
@@ -278,7 +306,9 @@ class Seat:
             self._world.after(seconds, self._computer.process.when_going, partial(call, *arguments))
 
     def _tell(self, event: Event) -> None:
-        """Never from within: the agents may die of it, or ask for the next thing."""
+        """Post an event from a later callback, because the core may react by crashing or by calling
+        back in.
+        """
         self._later(0.0, self._computer.post, event)
 
     # -- effects --------------------------------------------------------------------------------------------
@@ -353,7 +383,9 @@ class Seat:
     # -- the disk -------------------------------------------------------------------------------------------
 
     def _write(self, change: Callable[[Kept], Kept], then: Callable[[bool], None]) -> None:
-        """In its turn, sync what `change` makes of the disk; `then` hears whether there was room."""
+        """Queue a write of `change(state)`, and call `then` with True once it is synced, or False if the disk
+        is full.
+        """
         self._writes.append((change, then))
         if len(self._writes) == 1:
             self._sync()
@@ -408,7 +440,11 @@ class Seat:
     # -- the program ----------------------------------------------------------------------------------------
 
     def ask(self, note: int | None, leave: Callable[[Notes], None]) -> bool:
-        """A client adds a note, or only reads; whether that reached a program. `leave` gets the answer, if it ever leaves."""
+        """Append `note` to the program's data, or only read if it is None, and return whether a program
+        received it.
+
+        `respond` is called with all notes if and when the output gate releases the response.
+        """
         computer, program = self._computer, self._seats.programs.get(self._service)
         if program is None or program.frozen_s is not None:
             return False
@@ -421,7 +457,9 @@ class Seat:
         return True
 
     def capture(self) -> None:
-        """Have logged what the program has committed."""
+        """Start logging the program's latest writes, if this host is the primary and no capture is in
+        progress.
+        """
         stance, program = self.stance, self._seats.programs.get(self._service)
         if stance.writes is None or stance.cutting or program is None or not self.runs(program):
             return
@@ -453,7 +491,7 @@ class Seat:
         self._later(took_s, copied)
 
     def log(self, program: Program, notes: Notes, then: Callable[[], None]) -> None:
-        """Make these notes the next segment, if the pen is held here."""
+        """Log `notes` as the next segment if this host is the primary, and call `then` in any case."""
         stance = self.stance
 
         def change(kept: Kept) -> Kept:
@@ -493,10 +531,13 @@ class Seat:
     def _may_leave(self, number: int) -> bool:
         return number <= self.door.confirmed
 
-    # -- between seats --------------------------------------------------------------------------------------
+    # -- replication ----------------------------------------------------------------------------------------
 
     def _send(self, node: NodeId, size_bytes: int, arrive: Callable[[Seat], None]) -> float:
-        """Over the link to that node, which is dialled if there is none; the seconds until it is there, unless it is lost."""
+        """Send data over the link to `node`, and return the seconds until it arrives unless a rule drops it.
+
+        Without a working link this sends nothing and returns 0, and dials if there is no link at all.
+        """
         here, there, network = self._computer, self._seats.find(node), self._computer.network
         if here.links is None or there is None:
             return 0.0

@@ -1,8 +1,10 @@
-"""Virtual time: everything that will happen, in order, a hash over all that has happened, and what computers' clocks say.
+"""The discrete-event scheduler, trace hash and host clocks of the deterministic simulator.
 
-Invariants: time never goes back; happenings of one moment come in the order in which they were asked for; all
-randomness derives from the one seed and a name, so that a new consumer of randomness disturbs no other; nothing
-depends on the hashes or addresses of Python's objects. The same seed gives the same trace in every process.
+Invariants:
+- Virtual time never goes backward, and callbacks due at the same time run in the order they were scheduled.
+- Every random stream derives from the seed and a name, so adding a stream does not change the others.
+- Nothing depends on the hashes or addresses of Python objects, so a seed gives the same trace in every
+  process.
 """
 
 from __future__ import annotations
@@ -20,18 +22,22 @@ from colla.core.contract.time import Instant
 from colla.model.sharing import begin_sharing
 
 LOOK_EVERY_S = 0.02
-"""How often `run_until` looks at its condition, in virtual seconds."""
+"""How often `run_until` evaluates its condition, in virtual seconds."""
 GC_THRESHOLDS = (50_000, 20, 50)
-"""A world consists of long-lived small objects: looking for garbage among them at every 700 new ones costs a sixth."""
+"""Garbage collector thresholds.
+
+A simulation holds many small, long-lived objects, and collecting after every 700 allocations (the default)
+costs a sixth of the run time.
+"""
 
 EPOCH_S = 1_800_000_000.0
-"""Unix time at the beginning of every world."""
+"""The Unix time at which every simulation starts."""
 
 _MARK = struct.Struct("!d")
 
 
 class Trace:
-    """A running hash over what happened. `record` is called with bytes that tell two different runs apart."""
+    """A running hash of everything passed to `record`, used to check that two runs were identical."""
 
     def __init__(self) -> None:
         self._hasher = blake3()
@@ -42,12 +48,15 @@ class Trace:
         self._hasher.update(_MARK.pack(at_s) + b"".join(parts))
 
     def digest(self) -> str:
-        """The hash so far, in hexadecimal digits."""
+        """Return the hash of all entries so far as a hexadecimal string."""
         return self._hasher.hexdigest()
 
 
 class World:
-    """The clockwork of one simulation. `now_s` is the true time, which no computer knows exactly."""
+    """The event queue and virtual time of one simulation.
+
+    `now_s` is the true time in seconds. Hosts cannot read it; they only see their own `SimClock`.
+    """
 
     def __init__(self, seed: int) -> None:
         begin_sharing()
@@ -57,34 +66,44 @@ class World:
         self.trace = Trace()
         self.happened = 0
         self.rosters: dict[bytes, Any] = {}
-        """What nodes have resolved, by what they held (see `core/members/membership`)."""
+        """Resolved memberships, keyed by the records they were computed from and shared by all nodes to save
+        CPU time (see `core/members/membership.py`).
+        """
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
 
     def random(self, name: str) -> Random:
-        """The randomness of one part, such as `network` or `node/3`. The same name gives the same numbers again."""
+        """Return a new random generator seeded from the simulation's seed and `name`, such as `network`.
+
+        Calling this again with the same name restarts the same sequence.
+        """
         return Random(f"{self.seed}/{name}")
 
     def at(self, at_s: float, call: Callable[..., None], *arguments: Any) -> None:
-        """Let this happen at that true time, or now if it is over. What was asked for cannot be taken back:
-        whoever asks makes sure that a call which came too late does nothing.
+        """Schedule `call(*arguments)` at virtual time `at_s`, or at the current time if that has passed.
+
+        A callback cannot be canceled, so it must check for itself whether it is still relevant.
         """
         self._serial += 1
         moment_s = at_s if at_s > self.now_s else self.now_s
         heapq.heappush(self._heap, (moment_s, self._serial, call, arguments))
 
     def after(self, seconds: float, call: Callable[..., None], *arguments: Any) -> None:
-        """Let this happen in so many seconds."""
+        """Schedule `call(*arguments)` to run after `seconds` of virtual time."""
         self.at(self.now_s + seconds, call, *arguments)
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time by `seconds`, running every callback that becomes due."""
         self._run_to(self.now_s + seconds)
 
     def run_until(
         self, condition: Callable[[], bool], within_s: float, look_every_s: float = LOOK_EVERY_S
     ) -> float | None:
-        """Let time pass until the condition holds; the seconds that took, or None when it did not within the time."""
+        """Advance virtual time until `condition` returns True, for at most `within_s` seconds.
+
+        Returns:
+            The virtual seconds that passed, or None on timeout.
+        """
         began_s = self.now_s
         while not condition():
             left_s = began_s + within_s - self.now_s
@@ -104,10 +123,10 @@ class World:
 
 
 class Clock:
-    """What a computer believes the time to be: a boot clock that never jumps but drifts, and a wall clock that does both.
+    """The two clocks of a simulated host: a monotonic boot clock and a wall clock that can jump.
 
-    The boot clock begins at zero when the power comes on and goes on while the computer sleeps. Both clocks run on one
-    oscillator, whose error `drift_ppm` is in parts per million (a cheap crystal has up to 50).
+    The boot clock starts at zero at power-on and keeps running during suspend. Both clocks share one
+    oscillator, whose error `drift_ppm` is in parts per million (up to 50 for a cheap crystal).
     """
 
     def __init__(self, world: World, drift_ppm: float = 0.0, wall_error_s: float = 0.0) -> None:
@@ -118,29 +137,29 @@ class Clock:
         self._wall_less_boot_s = EPOCH_S + world.now_s + wall_error_s
 
     def boot_s(self) -> float:
-        """The boot clock now."""
+        """Return the seconds since power-on, as this host measures them."""
         return self._boot_s + (self._world.now_s - self._true_s) * self._rate
 
     def now(self) -> Instant:
-        """Both clocks."""
+        """Return the current readings of the boot clock and the wall clock."""
         boot_s = self.boot_s()
         return Instant(boot_s, boot_s + self._wall_less_boot_s)
 
     def true_at(self, boot_s: float) -> float:
-        """The true time at which the boot clock reads so much, if the drift stays as it is."""
+        """Return the true time at which the boot clock will read `boot_s`, assuming constant drift."""
         return self._true_s + (boot_s - self._boot_s) / self._rate
 
     def drift(self, ppm: float) -> None:
-        """From now on the oscillator is wrong by so much."""
+        """Set the oscillator's error from now on, in parts per million."""
         self._boot_s, self._true_s = self.boot_s(), self._world.now_s
         self._rate = 1.0 + ppm / 1e6
 
     def jump(self, seconds: float) -> None:
-        """Somebody, or NTP, sets the wall clock forward (or back)."""
+        """Step the wall clock by `seconds` (backward if negative), as a user or NTP might."""
         self._wall_less_boot_s += seconds
 
     def reboot(self) -> None:
-        """The power came on: the boot clock begins anew; the battery kept the wall clock."""
+        """Reset the boot clock to zero after power-on. The battery-backed wall clock keeps its time."""
         wall_s = self.now().wall_s
         self._boot_s, self._true_s = 0.0, self._world.now_s
         self._wall_less_boot_s = wall_s

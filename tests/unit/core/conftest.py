@@ -1,4 +1,4 @@
-"""Gives tests the laboratory of `records_lab`, as a module."""
+"""Provide the `records_lab` support module as a fixture."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ import records_lab
 
 @pytest.fixture(scope="session")
 def lab() -> ModuleType:
-    """The module `records_lab`."""
+    """Return the `records_lab` module."""
     return records_lab

@@ -1,4 +1,4 @@
-"""The table of a node: who hears what, in which order, and whom an outcome goes to."""
+"""A node's dispatch table: which handlers receive an input, in which order, and where outcomes go."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ NOW = Instant(0.0, 0.0)
 
 
 class Question(Message, frozen=True, tag="test?"):
-    """Of no room."""
+    """A message that no real subsystem handles."""
 
 
 class Room:
-    """Hears a message and an event."""
+    """A subsystem that handles one message and one event."""
 
     def __init__(self) -> None:
         self.heard: list[object] = []
@@ -38,7 +38,7 @@ class Room:
 
 
 class Confused:
-    """Wants to hear what does not happen."""
+    """A subsystem that declares a handler for a type that is not an input."""
 
     @hears(Outbox)
     def posted(self, now: Instant) -> None: ...
@@ -54,7 +54,7 @@ def test_one_hears_a_message_and_all_hear_an_event_in_their_order() -> None:
 
 
 def kinds(of: type) -> Iterator[type]:
-    """All that the core defines."""
+    """Yield all subclasses that the core defines."""
     for kind in of.__subclasses__():
         if kind.__module__.startswith("colla.core."):
             yield kind

@@ -1,4 +1,4 @@
-"""Radicale on named objects: two replicas of `examples/calendar` in this process, on one door that is a dictionary."""
+"""Two in-process replicas of `examples/calendar` (Radicale) that share a fake workload API."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HREF = "/everyone/calendar/lunch.ics"
 
 @pytest.fixture
 def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The example's modules, which are found by their bare names where it runs."""
+    """Import the example's modules by their bare names, as its runtime does."""
     for name in MODULES:
         monkeypatch.delitem(sys.modules, name, raising=False)
     monkeypatch.syspath_prepend(str(FOLDER))
@@ -35,7 +35,7 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 class Names:
-    """The group's names as two replicas see them at once; `before_write` happens just before a write arrives."""
+    """Named objects shared by both replicas. `before_write` runs once, just before the next write."""
 
     def __init__(self, door: Any) -> None:
         self._door = door
@@ -69,7 +69,7 @@ class Names:
 
 
 class Replica:
-    """Radicale, asked as its web server would."""
+    """A Radicale instance that is called through WSGI."""
 
     def __init__(self, modules: Any, names: Names) -> None:
         _, storage, serve = modules
@@ -125,7 +125,7 @@ def test_what_one_replica_wrote_another_shows(replicas: tuple[Replica, Replica],
     assert two.put("Late lunch", If_Match=heads["ETag"]) == 204
     assert "SUMMARY:Late lunch" in one.ask("GET", HREF)[1]
     assert one.put("Lunch", If_Match=heads["ETag"]) == 412
-    # A UID is in a calendar once (RFC 4791, 5.3.2.1), whoever wrote it.
+    # A UID is unique within a calendar (RFC 4791, 5.3.2.1), whichever replica wrote it.
     assert one.put("Other", "/everyone/calendar/other.ics") == 409
     assert (
         two.ask("MOVE", HREF, Destination="http://calendar.localhost/everyone/calendar/M%C3%BCsli%20x.ics")[0]
@@ -179,4 +179,4 @@ def test_sync_tokens_hold_at_every_replica_that_saw_them(replicas: tuple[Replica
     one.ask("DELETE", HREF)
     status, later, text = sync(two, token)
     assert status == 207 and later != token and "dinner.ics" in text and "404 Not Found" in text
-    assert sync(one, later)[0] == 403  # This replica never told it: the client looks at everything again.
+    assert sync(one, later)[0] == 403  # This replica never issued the token, so the client does a full sync.

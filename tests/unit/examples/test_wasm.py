@@ -1,4 +1,4 @@
-"""The modules of `examples/wasm` are what their sources say, as far as there are compilers here."""
+"""The modules in `examples/wasm` match their sources, where the compilers are installed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def builder() -> object:
 
 
 def version(*command: str) -> str:
-    """What a compiler says of itself; empty when it is missing."""
+    """Return a compiler's version output, or an empty string if it is not installed."""
     if shutil.which(command[0]) is None:
         return ""
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout

@@ -1,4 +1,4 @@
-"""The documentation as a web site: every page is there, and every link of the site leads to one."""
+"""The generated documentation site contains every page and has no broken links."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Page(HTMLParser):
-    """Where a page links to, and which anchors it has."""
+    """An HTML parser that collects a page's internal links and anchors."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ def pages(site: Path) -> dict[str, Page]:
 
 
 def links(pages: dict[str, Page]) -> Iterator[tuple[str, str, str, str]]:
-    """Page, link, the file it leads to, the anchor there."""
+    """Yield (page, link, target file, anchor) for every internal link."""
     for name, page in pages.items():
         for link in page.links:
             path, _, anchor = link.partition("#")
@@ -59,11 +59,11 @@ def test_every_page_is_there_and_every_link_leads_to_one(site: Path, pages: dict
     assert [
         f"{name}: {link}" for name, link, target, _ in links(pages) if not (site / target).is_file()
     ] == []
-    # The page for what is missing is shown at every depth.
+    # The 404 page is served at any depth, so its links must be absolute.
     assert 'href="/style.css"' in (site / "404.html").read_text("utf-8")
 
 
-@pytest.mark.nightly  # Whoever renames a heading hears of it in the long run, not in everybody's.
+@pytest.mark.nightly  # A renamed heading should fail the nightly run, not every run.
 def test_every_anchor_is_a_heading(pages: dict[str, Page]) -> None:
     anchored = [one for one in links(pages) if one[3] and one[2] in pages]
     assert anchored

@@ -1,4 +1,4 @@
-"""Reducing: what the failure does not need goes, what it needs stays, and what is returned was seen to fail."""
+"""Shrinking removes the irrelevant parts of a failing scenario and returns one that still fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_only_what_fails_is_reduced() -> None:
 
 
 def test_what_the_failure_does_not_need_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A simulator that fails when n1 is killed after a service was created: two acts of forty are left."""
+    """The fake simulator fails if n1 is killed after a service is created, so two actions remain."""
 
     def run(scenario: Scenario, seed: int) -> Outcome:
         assert next(problems_of(scenario), None) is None
@@ -65,7 +65,7 @@ def test_runs_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_real_one() -> None:
-    """Two replicas cannot be had within no time at all after one of two computers was off; nothing else matters."""
+    """The scenario fails only because it allows no time to restore two replicas after a power-off."""
     acts = (
         Kill(at_s=1.0, node="n0", lasts_s=0.5),
         PowerOff(at_s=3.0, node="n1"),

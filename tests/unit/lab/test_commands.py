@@ -1,4 +1,4 @@
-"""`python -m lab chaos` and `run`: results that can be gone on with, stories, reducing, errors."""
+"""The `python -m lab chaos` and `run` commands: resuming, reports, shrinking and errors."""
 
 from __future__ import annotations
 

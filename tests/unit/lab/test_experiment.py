@@ -1,4 +1,4 @@
-"""Experiments: resumed where they stopped, refused when they are others, in order whoever was faster."""
+"""The experiment runner: resuming, rejecting foreign results, and returning results in case order."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ UNLUCKY = 999
 
 def square(case: Square) -> Product:
     RAN.append(case.number)
-    time.sleep(0.003 * (5 - case.number % 5))  # The later ones are ready sooner.
+    time.sleep(0.003 * (5 - case.number % 5))  # Later cases finish sooner.
     if case.number == UNLUCKY:
         raise ArithmeticError("unlucky")
     return Product(case.number**2)

@@ -1,4 +1,4 @@
-"""The validation of the paper: the same from the same seed, judged by the truth, counted as it says."""
+"""The experiment that validates the paper: determinism, ground-truth checks and statistics."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def result(*failing: str, messages: float = 40.0) -> PaperResult:
 
 
 def test_the_same_seed_gives_the_same_files(tmp_path: Path) -> None:
-    """Whatever Python's hash seed and the number of processes are."""
+    """The output depends neither on Python's hash seed nor on the number of processes."""
     for hash_seed, processes in (("1", "1"), ("2", "2")):
         command = [sys.executable, "-m", "lab", "paper", "--out"]
         command += [str(tmp_path / processes), "--processes", processes, "--seed", "7", "--nodes", "4"]
@@ -61,7 +61,7 @@ def test_the_same_seed_gives_the_same_files(tmp_path: Path) -> None:
     assert {"consistent.csv", "consistent.png", "consistent.svg", "paper.jsonl", "runs.csv"} < set(names)
     for name in names:
         first, second = (one / name).read_bytes(), (two / name).read_bytes()
-        if name == "paper.jsonl":  # In the order in which runs ended.
+        if name == "paper.jsonl":  # The lines are in the order in which the runs finished.
             first, second = (b"\n".join(sorted(text.splitlines())) for text in (first, second))
         assert first == second, name
 
@@ -184,6 +184,6 @@ def test_results_survive_the_file() -> None:
     ],
 )
 def test_runs_that_took_longer_once(election: Election, number: int) -> None:
-    """Seeds that showed mistakes of the mechanisms (decision 0012): each took two to nine iterations, or never ended."""
+    """Regression (decision 0012): these seeds took two to nine iterations or never converged."""
     found = run_case(PaperCase(Profile.PAPER, election, Setting.USUAL, 20, number, 1))
     assert found.reached in (0, 1), found

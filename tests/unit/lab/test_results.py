@@ -16,7 +16,7 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize(
     ("count", "of", "low", "high"),
     [
-        # From the binomial distribution: R's binom.test(count, of).
+        # The expected values come from R's binom.test(count, of).
         (0, 10, 0.0, 0.30849710781876),
         (10, 10, 0.69150289218124, 1.0),
         (5, 10, 0.187086028447396, 0.812913971552604),

@@ -1,4 +1,4 @@
-"""Measuring groups of growing size: what is counted, and how it is carried on beyond what was simulated."""
+"""The scalability experiment: what it measures and how it extrapolates to larger groups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an owner may give: numbers that a computer can have, and no more text than an announcement carries."""
+"""Validation of contributions: plausible numbers, and a size that fits in an announcement."""
 
 from __future__ import annotations
 

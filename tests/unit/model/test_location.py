@@ -1,4 +1,4 @@
-"""Ballots: whatever a peer claims, the next one can still be told to everybody."""
+"""Ballot bounds: the successor of any ballot that a peer can claim is still encodable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Manifests: equal files give equal objects, and nothing malformed gets through."""
+"""Manifests: equal files produce equal objects, and malformed manifests are rejected."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ folders = st.dictionaries(paths, st.tuples(contents, st.booleans()), min_size=1,
 
 
 def read_back(built: Built, chunks: dict[ChunkId, bytes]) -> dict[str, tuple[bytes, bool]]:
-    """The files of a folder object, by a way of their own: concatenate all, then cut by the lengths."""
+    """Decode a directory object independently, by concatenating its chunks and splitting by file size."""
     manifest = decode_manifest(chunks[ChunkId(built.object)])
     parts = [manifest] if isinstance(manifest, FolderManifest) else []
     if isinstance(manifest, PartsManifest):
@@ -150,7 +150,7 @@ def test_changing_one_file_leaves_most_chunks_as_they_are() -> None:
     files["pages/150.html"] = (b"something new and longer" * 999, False)
     _, after = build_folder(files)
     changed = [chunk for chunk in after if chunk not in before]
-    assert len(changed) == 2  # The chunk around the file, and the manifest.
+    assert len(changed) == 2  # The chunk that holds the file, and the manifest.
 
 
 def test_a_large_file_has_chunks_of_its_own() -> None:

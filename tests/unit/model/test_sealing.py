@@ -1,4 +1,4 @@
-"""Sealed bytes open for the right key, purpose and place, and for nothing else; HPKE as RFC 9180 says."""
+"""Ciphertext opens only with the right key, purpose and position, and HPKE follows RFC 9180."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_wrapped_secret_is_for_one_key_and_one_purpose() -> None:
 
 def test_the_derived_key_is_always_the_same_and_not_shown() -> None:
     key = DecryptionKey(SEED)
-    # Stored wraps must open for ever: this value is a part of the storage format.
+    # Stored wrapped keys must stay readable, so this value is part of the storage format.
     assert key.public.hex().startswith(KNOWN_PUBLIC)
     assert SEED.hex() not in repr(key)
 
@@ -69,7 +69,7 @@ KNOWN_PUBLIC = "4701d08488451f54"
 
 
 SUITE = library.Suite(library.KEM.X25519, library.KDF.HKDF_SHA256, library.AEAD.CHACHA20_POLY1305)
-# RFC 9180, appendix A.2: the suite of this module. Its first ciphertext there has additional data, ours has none.
+# Test vectors from RFC 9180, appendix A.2. The RFC's first ciphertext has associated data; ours has none.
 INFO = bytes.fromhex("4f6465206f6e2061204772656369616e2055726e")
 PLAINTEXT = bytes.fromhex("4265617574792069732074727574682c20747275746820626561757479")
 EPHEMERAL = bytes.fromhex("f4ec9b33b792c372c1d2c2063507b684ef925b8c75a42dbcbf57d63ccd381600")
@@ -82,7 +82,7 @@ CIPHERTEXT_BEFORE_TAG = bytes.fromhex("1c5250d8034ec2b784ba2cfd69dbdb8af406cfe3f
 def test_the_vectors_of_the_standard() -> None:
     sealed = sealing.seal(RECIPIENT_PUBLIC, PLAINTEXT, INFO, EPHEMERAL)
     assert sealed[:32] == ENCAPSULATED
-    # The tag differs with the additional data; the key, the nonce and so the ciphertext do not.
+    # The associated data changes only the tag, not the key, nonce or ciphertext.
     assert sealed[32 : 32 + len(PLAINTEXT)] == CIPHERTEXT_BEFORE_TAG
     assert len(sealed) == len(PLAINTEXT) + WRAPPED_KEY_BYTES - CONTENT_KEY_BYTES
 

@@ -1,4 +1,4 @@
-"""The one specification: what it bounds, and that all of it goes the whole way, from colla.toml's node to an environment."""
+"""The service specification: validation, and lossless transport from the API to an environment."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_who_may_run_a_service_is_who_its_owner_says_and_the_owner() -> None:
     for member in (ana, ben, cleo, None):
         assert anybodys.entrusted_to(laptop, member)
         assert named.entrusted_to(laptop, member) == (member in (ana, ben))
-        # A computer that is taken out of the group belongs to nobody.
+        # A node that was removed from the group has no owner.
         assert named.entrusted_to(attic, member) == (member is not None)
     assert not wiki(named.specification.runs_on, adopted_by=cleo).entrusted_to(laptop, ana)
     assert wiki(named.specification.runs_on, adopted_by=cleo).entrusted_to(laptop, cleo)

@@ -1,4 +1,4 @@
-"""What is shared among the nodes of one process: nobody can tell, and no more is remembered than there is room for."""
+"""Memoization shared by simulated nodes in one process: it is transparent and bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the serving node makes of a peer's claim to ask for somebody."""
+"""How the serving node verifies the caller identity that a peer claims for a request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from colla.model.service import RunsOn, Service, SignedSpecification
 from colla.node.service_access import who_asks
 
 ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"gil": Role.GUEST}
-"""Each has one computer, with the same id."""
+"""Each member owns one node, whose ID equals the member's."""
 
 
 def service(name: str, owner: bytes, **more: Any) -> Service:

@@ -1,4 +1,4 @@
-"""What the list of attached programs allows, without one: `tests/cluster/test_attaching.py` attaches a real one."""
+"""Validation and detachment of custom environments. The cluster tests attach a real one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from colla.node.settings import AttachedProgram, KeptSettings
 
 
 class Owner:
-    """A computer with the program of the kind `lisp`, and what it was told to give."""
+    """A node with a custom `lisp` environment, which records the environments that it contributes."""
 
     def __init__(self, home: Path) -> None:
         self.settings = KeptSettings(found_group(home, "choir", "hashing", "ana", "attic", GIVES_NOTHING))

@@ -1,4 +1,4 @@
-"""A door that is closed while the pen changes hands is no verdict on who asks."""
+"""An output gate that is closed during a primary election delays callers instead of rejecting them."""
 
 from __future__ import annotations
 

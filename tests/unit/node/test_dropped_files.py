@@ -1,4 +1,4 @@
-"""What a person drops on the page: never written elsewhere, bounded, and recognised as people mean it."""
+"""Dashboard uploads: path safety, size limits, and detection of the service type."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_files_that_come_at_once_do_not_clear_each_other_away(
     async def in_thread(work: Any, *arguments: Any, **more: Any) -> Any:
         if work is shutil.rmtree:
             clearing.append(arguments[0])
-            # A second thread gets its turn only when the first file is written.
+            # A second thread runs only after the first file is written.
             await (asyncio.sleep(0) if len(clearing) == 1 else first)
         return work(*arguments, **more)
 

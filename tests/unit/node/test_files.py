@@ -1,4 +1,4 @@
-"""The group's files: transfers are shared, followed, stopped and bounded; keys are wrapped for the recipients alone."""
+"""The object service: shared, cancellable and bounded transfers, and key wrapping for recipients."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def new(transfer_id: str = "mine") -> Transfer:
 
 
 class Work:
-    """Something that takes until `finish` is set."""
+    """A transfer body that blocks until `finish` is set."""
 
     def __init__(self) -> None:
         self.finish = asyncio.Event()
@@ -123,7 +123,7 @@ def identity(number: int) -> Identity:
 
 
 class Members:
-    """Ana has two computers, Ben and Eve one each."""
+    """A membership view in which Ana owns two nodes, and Ben and Eve own one each."""
 
     def __init__(self) -> None:
         self.owners = {identity(number).node: owner for number, owner in enumerate((ANA, ANA, BEN, EVE))}

@@ -1,4 +1,4 @@
-"""What replicas run from is verified again and again, without anybody asking."""
+"""The files of running replicas are verified periodically in the background."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who reaches the further ports of a household."""
+"""Access control for the additional ports of a pod."""
 
 from __future__ import annotations
 

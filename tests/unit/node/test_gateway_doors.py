@@ -1,4 +1,4 @@
-"""A node's doors: the contributed one follows the owner's decision and lists nothing; behind the ways, who may go where."""
+"""A node's gateway listeners, and the socket through which replicas reach services and the internet."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from colla.node.service_access import GatewayDoors, parse_gateway
 
 
 class Nobody:
-    """Knows one private service; no tunnel leads anywhere."""
+    """A resolver that knows one private service, and whose tunnels all fail."""
 
     private = Located(ServiceId(b"s"), "diary", "circle", ())
 
@@ -77,7 +77,7 @@ async def test_the_contributed_door_follows_the_owner_and_hides_what_is_private(
         own = int(doors.address.rpartition(":")[2])
         await doors.contribute(f"127.0.0.1:{port}")
         assert (await get(own, "diary.localhost"))[0] == 503
-        # What is private looks from outside like what is not there at all.
+        # From outside, a private service is indistinguishable from a missing one.
         private = await get(port, "diary.localhost")
         unknown = await get(port, "sesame.localhost")
         assert private == (404, unknown[1].replace("sesame", "diary"))
@@ -152,7 +152,7 @@ def specification(*uses: str) -> SignedSpecification:
 
 
 async def reach(name: str, asks: Asks) -> SocketStream:
-    """The service `back` shouts."""
+    """Connect to the service `back`, which echoes a line in upper case."""
     assert asks == ForService(ServiceId(b"s"))
     if name != "back":
         raise TunnelError("unreachable")
@@ -168,7 +168,7 @@ async def reach(name: str, asks: Asks) -> SocketStream:
 @pytest.fixture
 async def door_of() -> AsyncIterator[Any]:
     doors = []
-    # A socket's path may be no longer than about a hundred bytes, and folders of tests are deep.
+    # A socket path is limited to about 100 bytes, and pytest's temporary directories are too deep.
     folder = Path(tempfile.mkdtemp(prefix="colla-test-", dir="/tmp"))
 
     async def make(*uses: str, contribution: Contribution | None = None) -> Path:

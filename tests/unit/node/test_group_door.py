@@ -1,4 +1,4 @@
-"""The group's door lists a service's names page by page, each once, and no other service's. It opens in deep folders."""
+"""The workload API paginates a service's own object names, and its socket works in deep directories."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def door_of(core: Any = None, replicas: Any = None) -> GroupDoor:
 
 
 class Names:
-    """What `protocol.naming.Names` shows: paths in their order; c.txt was removed with a conflict left."""
+    """Fake object names in sorted order. `c.txt` was removed but still has a conflicting version."""
 
     def entries(self, prefix: str) -> Any:
         for service in (OWN, OTHER):
@@ -54,7 +54,7 @@ async def test_pages_hold_every_name_once(page: int, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("deep", [False, True])
 async def test_it_opens_wherever_the_folder_is(deep: bool, tmp_path: Path) -> None:
-    """A socket's path may have about 100 bytes; a member's folder may lie deeper than that."""
+    """A socket path is limited to about 100 bytes, but a data directory's path may be longer."""
     folder = tmp_path / "/".join(["a-rather-long-name"] * 8) if deep else tmp_path
     folder.mkdir(parents=True, exist_ok=True)
     door = door_of(replicas=SimpleNamespace(folder=folder, of_token=lambda token: None))

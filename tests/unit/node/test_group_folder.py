@@ -1,4 +1,4 @@
-"""Founding and joining make a folder that is whole, or nothing; what a crash left does not stand in the way."""
+"""Creating or joining a group sets up its directory atomically, and crash leftovers do no harm."""
 
 from __future__ import annotations
 
@@ -129,12 +129,12 @@ def test_every_group_of_a_computer_has_a_gateway_port_of_its_own(tmp_path: Path)
     folders = [found(tmp_path), join(tmp_path, ticket(b"x", "club")), join(tmp_path, ticket(b"y", "quiz"))]
     ports = [read_settings(folder).gateway_port for folder in folders]
     assert ports == [8642, 8643, 8644]
-    # An attempt that goes on keeps its own.
+    # A resumed join keeps its port.
     assert read_settings(join(tmp_path, ticket(b"y", "quiz"))).gateway_port == 8644
 
 
 class Group:
-    """Answers each request to join with the next of these errors, then lets the node in."""
+    """A fake that fails join requests with the given error codes in turn, then admits the node."""
 
     def __init__(self, *codes: str) -> None:
         self.codes = list(codes)
@@ -174,7 +174,7 @@ async def test_a_refusal_is_told_and_ends_it(joining: Any) -> None:
 
 
 async def test_who_is_in_already_asks_for_nothing(joining: Any) -> None:
-    """A crash came between the admission and the note of it."""
+    """The node crashed after it was admitted but before it recorded that."""
     group = Group("ticket_used")
     folder, made = joining(group)
     await made.run(lambda: True)

@@ -1,4 +1,4 @@
-"""States as packs and as archives, and which cuts stay."""
+"""Volume snapshots: packs, tar export and import, retention, and the snapshot service."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def store(tmp_path):
 
 @pytest.fixture
 def pack(store, tmp_path, monkeypatch):
-    """Makes an index after another one, and sees that the state comes back from it."""
+    """Return a function that packs a tree incrementally and checks that it unpacks unchanged."""
     monkeypatch.setattr(packs, "PACK_BYTES", 2 << 20)
 
     async def put(path):
@@ -325,7 +325,7 @@ async def test_old_states_that_cannot_be_removed_keep_no_new_one_from_being_made
 
 
 class Recorded:
-    """A stream on which the other side has said this, and hung up."""
+    """A stream that yields the given bytes and then ends, and that records what is written."""
 
     def __init__(self, said: bytes = b"") -> None:
         self.written, reader = bytearray(), asyncio.StreamReader()
@@ -339,7 +339,9 @@ class Recorded:
 
 
 async def served(asker: bytes, role: Role, data, *said) -> Talk:
-    """What a seat of Anna's service, which Ben may run too, answers to a node that checks nothing itself."""
+    """Send raw requests to a volume replica of Anna's service, which Ben may run, and return the
+    responses.
+    """
     runs_on, core = RunsOn(members=(b"ben".hex(),)), Mock()
     wiki = SignedSpecification(
         "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0

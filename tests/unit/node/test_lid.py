@@ -1,4 +1,4 @@
-"""Sleep waits for the hand-over. Two scripts stand in for the programs that speak with logind."""
+"""System sleep waits for the volume handover. Two scripts replace the programs that talk to logind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the log leaves out: only what a loop repeats without end."""
+"""The log filter suppresses only messages that the event loop repeats endlessly."""
 
 from __future__ import annotations
 

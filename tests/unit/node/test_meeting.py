@@ -1,4 +1,4 @@
-"""The line that a joiner sends back, and the reason that it is given."""
+"""The connect-back code that a joiner sends to the inviter, and the diagnosis of an unanswered join."""
 
 from __future__ import annotations
 

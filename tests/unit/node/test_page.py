@@ -1,4 +1,4 @@
-"""The group's page at the member's own door: what it gives, and to whom."""
+"""The dashboard on the local gateway listener: what it serves, and to whom."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ASKING = {"X-Colla-Dashboard": "1"}
 
 
 class Nothing:
-    """No services, and nobody to reach."""
+    """A resolver that knows no services."""
 
     def locate(self, host_name: str) -> Located | None:
         return None
@@ -42,7 +42,7 @@ routes = Routes()
 
 @routes.delete("invites/{id}")
 async def revoke(call: Call[None]) -> types.Done:
-    """Take some time."""
+    """Block until the test lets the request finish."""
     done.append("begun")
     await eventually(lambda: "go on" in done)
     done.append(call.path["id"])
@@ -51,7 +51,7 @@ async def revoke(call: Call[None]) -> types.Done:
 
 @pytest.fixture
 async def ask(tmp_path: Path) -> AsyncIterator[Ask]:
-    """Ask the own door of a node that is in no group."""
+    """Yield a function that sends requests to the local listener of a node without a group."""
     nothing: Any = Nothing()
     node: Any = SimpleNamespace(folder=tmp_path)
     mine: list[Route[Any, Any]] = [*routes, *ROUTES]
@@ -96,7 +96,7 @@ async def test_the_page_is_its_files_and_no_others(ask: Ask) -> None:
 async def test_only_the_page_itself_may_ask_and_only_what_it_needs(ask: Ask) -> None:
     code = {"text": "colla"}
     assert (await ask("/api/qr", "POST", json=code, headers=ASKING))[0] == 200
-    # A page of another site cannot send the header without asking first; a link brings none either.
+    # Another site cannot send the header without a CORS preflight, and a link sends no such header.
     assert (await ask("/api/qr", "POST", json=code))[0] == 403
     for site in ("cross-site", "same-site", "none"):
         assert (await ask("/api/environments", headers=ASKING | {"Sec-Fetch-Site": site}))[0] == 403

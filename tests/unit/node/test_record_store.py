@@ -1,4 +1,4 @@
-"""The record store on SQLite: commits together, off the loop, and damage never goes unnoticed."""
+"""The SQLite record store: group commit off the event loop, locking, and corruption recovery."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Opener:
         return self.stores[-1]
 
     async def filled(self) -> None:
-        """A closed database with a record and many cells."""
+        """Create a closed database with one record and many local entries."""
         store = self()
         store.load()
         writes = (
@@ -64,7 +64,7 @@ async def opener(tmp_path: Path) -> AsyncIterator[Opener]:
 
 
 class Gate:
-    """Stands before every commit of a store: `entered` when one waits, `open` to let all go on."""
+    """A barrier before every commit. `entered` is set when a commit waits, and `opened` releases all."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered, self.opened = threading.Event(), threading.Event()
@@ -87,7 +87,7 @@ async def test_persists_that_wait_are_committed_together(
     asked = [store.persist(cell(0))]
     await asyncio.to_thread(gate.entered.wait)
     asked += [store.persist(cell(number)) for number in range(1, 300)]
-    # The loop went on all the time; nothing is told before it is durable.
+    # The event loop kept running, and no write is acknowledged before it is durable.
     assert not any(future.done() for future in asked)
     gate.opened.set()
     assert await asyncio.gather(*asked) == [Persisted(number) for number in range(300)]
@@ -130,7 +130,7 @@ async def test_what_was_asked_before_a_load_does_not_happen_after_it(
     really = store._using
 
     class OpeningTheGate:
-        """`load` has begun and waits for the thread, which goes on now."""
+        """A lock wrapper that releases the commit thread once `load` starts waiting for it."""
 
         def __enter__(self) -> None:
             gate.opened.set()
@@ -179,7 +179,7 @@ async def test_writes_are_synchronised(opener: Opener) -> None:
     assert connection.execute("PRAGMA journal_mode").fetchone() == (b"wal",)
 
 
-# One process
+# Exclusive access
 
 
 async def test_a_second_process_is_told_who_runs(opener: Opener) -> None:
@@ -194,7 +194,7 @@ async def test_a_second_process_is_told_who_runs(opener: Opener) -> None:
 
 
 def open_elsewhere(path: Path) -> str:
-    """What another process gets to see."""
+    """Open the store in another process and return its error output."""
     code = "import sys; from pathlib import Path; from colla.node.record_store import RecordStore;"
     code += "RecordStore.open(Path(sys.argv[1]), print)"
     ended = subprocess.run([sys.executable, "-c", code, str(path)], capture_output=True, text=True)
@@ -232,7 +232,7 @@ asyncio.run(main())
 
 
 def persist_until_killed(path: Path) -> int:
-    """The last number that a process said was durable before it was killed."""
+    """Kill a writing process and return the last number that it reported as durable."""
     with subprocess.Popen(
         [sys.executable, "-c", KILLED, str(path)], stdout=subprocess.PIPE, text=True
     ) as process:
@@ -253,7 +253,7 @@ async def test_a_killed_process_loses_nothing_it_was_told_is_durable(opener: Ope
     assert opener.notices == []
 
 
-# Damage
+# Corruption
 
 
 def cut(path: Path) -> None:
@@ -284,7 +284,7 @@ def flip_in_text(path: Path) -> None:
 
 
 def flip_in_index(path: Path) -> None:
-    """Change the copy of a name in the index only: the table itself still says what was written."""
+    """Corrupt a name in the index only, leaving the table intact."""
     data = bytearray(path.read_bytes())
     index_leaf = 0x0A
     positions = [found.start() for found in re.finditer(b"cell 77", data)]
@@ -305,7 +305,7 @@ def drop_table(path: Path) -> None:
 
 
 def holds_less(loaded: Durable, written: Durable) -> int:
-    """How many entries are missing; whatever is there is what was written."""
+    """Return the number of missing entries, checking that all others are unchanged."""
     assert loaded.records.items() <= written.records.items()
     assert loaded.cells.items() <= written.cells.items()
     return len(written.records) + len(written.cells) - len(loaded.records) - len(loaded.cells)
@@ -344,7 +344,7 @@ async def test_of_a_damaged_database_all_that_is_sound_is_kept(
 
 
 async def test_damage_is_never_mistaken_for_what_was_written(opener: Opener) -> None:
-    # Any single byte changed anywhere: all is as it was, or it is told. Never something else.
+    # After any single-byte change, the data is intact or the loss is reported. Wrong data is never returned.
     await opener.filled()
     whole = opener.path.read_bytes()
     written = opener().load()
@@ -378,7 +378,7 @@ async def test_what_says_which_records_are_held_is_not_kept_of_a_damaged_databas
 async def test_a_database_is_replaced_whole_though_the_process_is_killed(
     opener: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between any two renames: the next start goes on there."""
+    """If the process is killed between any two renames, the next start completes the replacement."""
     await opener.filled()
     written = opener().load()
     await opener.stores.pop().close()
@@ -406,11 +406,11 @@ async def test_a_database_is_replaced_whole_though_the_process_is_killed(
         await opener.stores.pop().close()
 
 
-# The log of writes
+# The write-ahead log
 
 
 class Crashed:
-    """The files of a store as a crash leaves them after 40 services were written one by one: all in the log."""
+    """The files that a crash leaves after 40 separate commits, all of which are still in the WAL."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "records.db"
@@ -428,7 +428,7 @@ class Crashed:
         await store.close()
 
     def lies(self, flipped: int | None = None, length: int | None = None) -> None:
-        """Put the files there, with one bit of the log flipped or its end missing."""
+        """Write the files, optionally with one bit of the WAL flipped or its tail missing."""
         log = bytearray(self.written[:length])
         if flipped is not None:
             log[flipped] ^= 0x10
@@ -447,7 +447,7 @@ async def test_a_flipped_bit_in_the_log_costs_a_page_at_most_and_is_told(
     await opener.stores.pop().close()
     frame, header = 24 + 4096, 32
     middle = header + len(crashed.written) // frame // 2 * frame
-    # In the log's header: magic number, bytes of a page, salt, sum. In a frame's: page, salt, sum.
+    # WAL header: magic number, page size, salt, checksum. Frame header: page number, salt, checksum.
     beside = [2, 10, 17, 25, *(middle + place for place in (2, 9, 17))]
     for place in (*beside, *(middle + 24 + place for place in (3, 2000, 4090))):
         crashed.lies(place)
@@ -460,7 +460,7 @@ async def test_a_flipped_bit_in_the_log_costs_a_page_at_most_and_is_told(
 async def test_a_log_that_a_crash_cut_short_is_no_damage(
     opener: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Writes that were never acknowledged may be there in part, in any order."""
+    """Unacknowledged writes may reach the disk partially and in any order."""
     opener.path.parent.mkdir()
     crashed = Crashed(opener.path.parent)
     await crashed.write(monkeypatch)

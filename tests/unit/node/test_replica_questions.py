@@ -1,4 +1,4 @@
-"""What replicas write and use is told to those who may know, from all computers; commands run where their owners allow it."""
+"""Logs, stats and exec for replicas across nodes, with the permissions that each needs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LETS_EXEC = Contribution(exec=True)
 
 
 class Program:
-    """An environment that runs one replica, which writes a line at each of these times, then whatever is put into `more`."""
+    """An environment with one replica that logs a line at each given time, then the lines put in `more`."""
 
     info = SimpleNamespace(capabilities=("logs", "stats", "exec"))
 
@@ -58,7 +58,7 @@ class Program:
 
 
 class Group:
-    """Computers called a, b, …, each with its owner and perhaps a replica; the service is Anna's."""
+    """Named nodes, each with an owner and optionally a replica of Anna's service."""
 
     def __init__(self) -> None:
         self.owners: dict[NodeId, MemberId] = {}
@@ -109,7 +109,7 @@ class Group:
 async def group() -> AsyncIterator[Group]:
     made = Group()
     yield made
-    # Each answer has ended by itself: nobody listens any more.
+    # Every handler must end by itself once its client is gone.
     await asyncio.gather(*made.serving)
 
 

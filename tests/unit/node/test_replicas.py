@@ -1,7 +1,7 @@
-"""What a node knows of the replicas that its environments run: by their labels, also after its own restart.
+"""How a node launches and stops replicas, and recognizes them by their labels after a restart.
 
-A replica whose environment's program is away is not called stopped: it may run on. One that an environment does not claim
-to run as it should is not started.
+A replica of an unavailable environment is not reported as stopped, because it may still run. A replica is not
+launched if its environment lacks a required capability.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def test_a_replica_that_nobody_knows(replicas: Replicas) -> None:
 async def test_what_an_environment_does_not_claim_is_not_asked_of_it(
     replicas: Replicas, secrets: tuple[tuple[str, Hidden], ...], command: tuple[str, ...], why: str
 ) -> None:
-    # A program that is asked all the same would fail: it has nothing but what it says of itself.
+    # Any call to this environment would fail, because the fake has only `info`.
     cast(Any, replicas)._clients["x-mine"] = SimpleNamespace(info=SimpleNamespace(capabilities=("logs",)))
     member, folder, service = MemberId(b"m" * 32), ObjectId(b"o" * 32), ServiceId(b"s" * 16)
     specification = SignedSpecification(
@@ -144,7 +144,7 @@ async def test_an_environment_rests_while_it_runs_nothing(
 
 
 class OldProgram:
-    """An environment's program that runs what an earlier start of the node began."""
+    """An environment that still runs replicas from before the node restarted."""
 
     def __init__(self, *replicas: ReplicaStatus) -> None:
         self.replicas = replicas
@@ -201,7 +201,7 @@ async def test_replicas_of_an_earlier_start_are_known_by_their_labels(tmp_path: 
     assert str(replicas.endpoint_of(service, REPLICA)).count(REPLICA.hex()) == 1
     assert replicas.of_token(cast(Any, earlier)._token(REPLICA)) == (REPLICA, service)
     assert replicas.of_token(cast(Any, earlier)._token(nobodys)) is None
-    # What was forgotten is not learnt again: its launch failed, and what may run of it has to go.
+    # A forgotten replica is not adopted again: its launch failed, so whatever remains of it must stop.
     await inner._forget(REPLICA)
     outcome = await replicas.survey(SurveyReplicas(2))
     assert isinstance(outcome, ReplicasSurveyed) and outcome.replicas[0].service == ServiceId(b"")

@@ -1,4 +1,4 @@
-"""The routes of the local API: what their description promises about errors."""
+"""The errors that the routes of the local API document."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WRITES_NO_RECORD = (
     "transfers/",
     "/exec",
 )
-"""Parts of the paths whose POST or DELETE changes this computer only, or, as leaving, works with nobody in reach."""
+"""Path fragments of the routes that change only this node or, like leaving, work without any peer."""
 
 
 def changing() -> Sequence[str]:

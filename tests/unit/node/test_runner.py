@@ -1,4 +1,4 @@
-"""The runner's barriers: what leaves when, what a failing disk, a bug or a long sleep does to the agents, old and new."""
+"""The runner: persist barriers, effect order, and recovery from disk failures, core crashes and sleep."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def store(number: int) -> Persist:
 
 
 class Agents:
-    """Answers each event with what `effects` gives for it."""
+    """A core that responds to each event with the result of `effects`."""
 
     def __init__(self, effects: Callable[[Event], list[Effect]], first: list[Effect] | None = None) -> None:
         self.effects = effects
@@ -54,7 +54,7 @@ class Agents:
 
 
 class World:
-    """Notes what is performed; a persist ends when the test says so."""
+    """Records performed effects, and lets the test decide when each persist completes."""
 
     def __init__(self) -> None:
         self.said: list[str] = []
@@ -84,7 +84,7 @@ class World:
             await self._changed.wait()
 
     async def settled(self) -> None:
-        """Every task that can go on has done so."""
+        """Yield to the event loop until all runnable tasks have run."""
         for _ in range(20):
             await asyncio.sleep(0)
 
@@ -326,7 +326,7 @@ async def test_a_store_that_raises_counts_as_a_disk_that_failed() -> None:
 
 
 class Restarted:
-    """Persists `first` at the start; persists another and says something at each `StopRequested`."""
+    """A core that persists `first` at startup, then sends and persists on each `StopRequested`."""
 
     def __init__(self, first: int) -> None:
         self.first = first
@@ -346,7 +346,7 @@ class Restarted:
 
 
 class Disk:
-    """Refuses the persists that `refuses` names; meanwhile something happens to the agents, who do not know."""
+    """Fails the persists that `refuses` selects, and posts an event before the core learns of the failure."""
 
     def __init__(self, refuses: Callable[[int], bool]) -> None:
         self.refuses = refuses
@@ -379,7 +379,7 @@ async def test_what_was_asked_before_the_restart_never_reaches_the_disk() -> Non
 
 
 async def test_nothing_leaves_that_rests_on_what_is_not_on_the_disk() -> None:
-    """The event came before the failure was told: the old agents must not answer it any more."""
+    """The event arrived before the failure was reported, and the old core must not respond to it."""
     disk = Disk(lambda number: number == 1)
     running = asyncio.create_task(disk.runner.run(Restarted(1), disk, lambda: Restarted(3)))
     await disk.again.wait()

@@ -1,4 +1,4 @@
-"""The gateway's questions to the group: many requests that wait for one service ask once."""
+"""The gateway's service resolver: shared location queries, timeouts and domain ownership."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SERVICE = ServiceId(b"s" * 16)
 
 
 class Asking:
-    """Answers when told to; keeps what was asked."""
+    """Records requests and responds when the test sets `answer`."""
 
     def __init__(self) -> None:
         self.asked: list[LocateService] = []

@@ -1,4 +1,4 @@
-"""Settings and keys that an owner, a disk or an accident changed: told with the field, and nothing is overwritten."""
+"""Invalid or corrupt settings and keys are reported precisely and never overwritten."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_wrong_line_is_named(folder: Path, line: str, field: str) -> None:
     kept = []
     skipping = False
     for old in path.read_text().splitlines():
-        # Values of several lines end with a bracket of their own.
+        # A multiline value ends with a bracket on its own line.
         if old.startswith(f"{name} ="):
             kept.append(line)
             skipping = old.endswith("[")

@@ -1,4 +1,4 @@
-"""What the asking node makes of the forecasts of several masters."""
+"""How a node combines the masters' forecasts of what would happen if a node failed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures of the simulator's own tests."""
+"""Fixtures for the simulator's own tests."""
 
 from __future__ import annotations
 
@@ -18,4 +18,4 @@ def network(world: World) -> Network:
     return Network(world)
 
 
-assert LAN.loss == 0.0  # These tests count on lines that lose nothing by chance.
+assert LAN.loss == 0.0  # These tests rely on links without random loss.

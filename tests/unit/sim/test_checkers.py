@@ -1,4 +1,4 @@
-"""The checkers find what they are there for: mechanisms that were broken on purpose, and forbidden deeds one by one."""
+"""The invariant checkers detect deliberately broken mechanisms and injected violations."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def checks(group: SimGroup) -> SafetyChecks:
 
 
 def accepts(checks: SafetyChecks, group: SimGroup, ballot: Ballot) -> None:
-    """An executor was offered a replica by this ballot and says yes."""
+    """Report to the checkers that an executor accepted an offer with this ballot."""
     service, master, executor = next(iter(group.services)), group[0], group[1]
     offer = Offer(service, ballot, 1, ballot.term, 0, ())
     checks.will_step(executor, MessageReceived(master.node, offer))
@@ -99,7 +99,7 @@ def test_an_owners_refusal_is_ignored(
     group: SimGroup, checks: SafetyChecks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def anything(*arguments: Any, **named: Any) -> None:
-        """Whoever asks is told that nothing speaks against it."""
+        """Never refuse."""
 
     monkeypatch.setattr(replicas, "refuses_one_more", anything)
     monkeypatch.setattr(replicas, "refuses_service", anything)
@@ -215,7 +215,7 @@ def test_a_forged_record_is_held(
 
 
 def test_what_was_replaced_meanwhile_is_not_missed(group: SimGroup, checks: SafetyChecks) -> None:
-    """A peer gave all that was live up to a number, and what replaces the rest has not come yet."""
+    """A peer sent all live records up to a number, and the replacements for the others have not arrived."""
     web = group.deploy("web", replicas=1, active=False)
     group.run(2.0)
     group.network.add(Losing((*Sessions.MESSAGES, *Multicast.MESSAGES), targets=["n2"]))

@@ -1,4 +1,4 @@
-"""A simulated disk: what is not flushed is lost, a group is committed whole or in order, a full disk refuses."""
+"""The simulated disk: group commit, loss of unflushed writes, and full disks."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_crash_leaves_a_prefix_and_nothing_torn(world: World) -> None:
 
 
 def test_a_group_is_found_whole_or_not_at_all(world: World) -> None:
-    """Those that were committed together are one transaction."""
+    """Writes that are committed together form one transaction."""
     kept = []
     for seed in range(40):
         disk = Disk(world, Random(seed))

@@ -1,4 +1,4 @@
-"""Replicas do what their behaviour says, outlive the agents, and die with the power."""
+"""The simulated environment: replicas follow their configured behavior and end on power loss."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Routers let in only answers: who reaches whom depends on both of them, on introductions and on relays."""
+"""Simulated NAT: connectivity depends on both NAT types, on introductions and on relays."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def test_a_symmetric_router_shows_everybody_another_address() -> None:
 
 
 def link_between(one: Computer, other: Computer):
-    """The link that both agree on, if any."""
+    """Return the link that both nodes agree on, or None."""
     assert one.links is not None and other.links is not None
     mine, theirs = one.links.link_to(other.node), other.links.link_to(one.node)
     return mine if mine is theirs else None
 
 
 def homes_of(nats: list[Nat], *, relay: bool = False) -> tuple[SimGroup, list[Computer]]:
-    """A public founder, and a computer in each of these homes, all of which know each other."""
+    """Return a connected group with a public founder and one node behind each of these NATs."""
     group = SimGroup(seed=4)
     group[0].contribute(replace(GIVES, relay=RELAY if relay else ""))
     inside = [group.join(home=group.network.build_home(nat)) for nat in nats]
@@ -55,7 +55,7 @@ def homes_of(nats: list[Nat], *, relay: bool = False) -> tuple[SimGroup, list[Co
 
 
 def dial(group: SimGroup, one: Computer, other: Computer) -> bool:
-    """Break whatever link there is, let the routers forget, and dial anew at what presence tells."""
+    """Close any existing link, redial the addresses from presence, and return whether that worked."""
     assert one.links is not None
     one.links.close_link(other.node, "test")
     group.run(0.5)

@@ -1,4 +1,4 @@
-"""Links behave as iroh's were seen to: agreed on once, patient, silent about deaths; and lines take their time."""
+"""Simulated links match iroh's observed behavior, and the network models delay, loss and bandwidth."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Word(Message, frozen=True):
 
 
 class Place:
-    """A computer with nothing but links, and a list of what they told."""
+    """A node that has only links, and that records their events."""
 
     def __init__(self, world: World, network: Network, name: str, line: Line = LAN) -> None:
         self.world, self.network = world, network
@@ -39,7 +39,7 @@ class Place:
         self.awake = True
         self.told: list[tuple[str, ...]] = []
         self.arrived: list[tuple[float, str]] = []
-        """What was said to it, and when it came."""
+        """The arrival time in seconds and the text of each received frame."""
         self.slow: list[str] = []
         self.links: SimLinks | None = None
         network.plug_in(self.address, self)
@@ -326,7 +326,7 @@ def test_idle_links_are_closed_but_those_to_keep(world: World, network: Network,
 def test_what_a_cut_delayed_comes_as_soon_as_something_newer_gets_through(
     world: World, network: Network, a: Place, b: Place, datagram: bool
 ) -> None:
-    """It waited for the next probe, although the acknowledgement of the newer packet shows what was lost before."""
+    """Regression: frames waited for the next probe, although the newer packet's ack reveals the loss."""
     a.say(b, "before")
     world.run(1.0)
     cut = network.add(Partition(["a"], ["b"]))
@@ -358,7 +358,7 @@ def test_what_a_cut_delayed_waits_for_a_probe_when_too_much_is_unacknowledged(
 
 
 def linked(world: World, network: Network, one: Line, other: Line) -> tuple[Place, Place]:
-    """Two computers with a link between them, before anything else was said."""
+    """Return two nodes with an established, idle link."""
     a, b = Place(world, network, "a", one), Place(world, network, "b", other)
     a.knows(b)
     b.knows(a)

@@ -1,4 +1,4 @@
-"""A simulated process keeps the promises of the runner: order, barriers, restarts, gaps; and it can die anywhere."""
+"""A simulated process matches the real runner's ordering, barriers and restarts, and can die anywhere."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def persist(number: int) -> Persist:
 
 
 class FakeCore:
-    """Answers every event with what the test laid down for its turn."""
+    """A core that responds to each event with the next list of effects in its script."""
 
     def __init__(self, script: list[list[Effect]]) -> None:
         self.codec = Codec([Word], 1000)
@@ -50,7 +50,7 @@ class FakeCore:
 
 
 class Surroundings:
-    """A disk that the test answers for, and a list of what was performed."""
+    """The host of a process. It records performed effects and lets the test complete persists."""
 
     def __init__(self, world: World) -> None:
         self.cores: list[FakeCore] = []
@@ -125,7 +125,7 @@ def test_a_failed_persist_drops_what_waited_and_restarts_the_agents(around: Surr
     around.process.post(GO)
     around.process._world.run(5.0)
     assert around.performed == ["restarted: full", "new"]
-    # Neither the old agents' timer nor the outcome of their second persist reaches the new ones.
+    # Neither the old core's timer nor the outcome of its second persist reaches the new core.
     assert [event for event, _ in around.core.events] == [GO]
 
 

@@ -1,4 +1,4 @@
-"""Objects travel from holders that are there, in the time that a line takes; damage is seen when it is read."""
+"""Simulated object transfers: bandwidth, failover between holders, and corruption detected on read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LINE = Line(delay_s=0.005, jitter_s=0.0, upload_bytes_s=1_000_000.0)
 
 
 class Place:
-    """A computer with a disk and objects."""
+    """A node with a disk and an object store."""
 
     def __init__(self, world: World, network: Network, name: str, places: dict[NodeId, Place]) -> None:
         self.name, self.address, self.line, self.awake = name, f"10.0.0.1:{name}", LINE, True
@@ -32,7 +32,7 @@ class Place:
         places[self.node] = self
 
     def hear(self, event: Event) -> None:
-        """How far a fetch is, is heard now and then; `heard` keeps what else there is."""
+        """Record progress events in `progress` and all other events in `heard`."""
         if isinstance(event, FetchProgressed):
             self.progress.append(event.done_bytes)
         else:
@@ -150,7 +150,7 @@ def test_a_full_disk_takes_no_object(world: World, places: dict[str, Place]) -> 
 def test_transfers_and_messages_share_the_line(
     world: World, network: Network, places: dict[str, Place]
 ) -> None:
-    """A message waits for the piece that was handed to the line, not for the object; two objects take turns."""
+    """A message waits only for the piece being sent, not for the whole object. Two transfers alternate."""
     places["b"].objects.put(SITE, 1_000_000)
     fetch(places, "b")
     world.run(0.5)

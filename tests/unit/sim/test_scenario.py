@@ -1,4 +1,4 @@
-"""Scenarios as values: TOML there and back, errors that name the place, patterns of presence, configuration."""
+"""Scenario definitions: TOML round trips, error locations, presence patterns and config overrides."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KINDS = get_args(AnyAct)
 
 
 def all_acts(base: type[Act]) -> list[type[Act]]:
-    """Every kind of act that can happen: the classes without subclasses."""
+    """Return the concrete action classes, which are those without subclasses."""
     below = base.__subclasses__()
     return [base] if not below else [kind for one in below for kind in all_acts(one)]
 
@@ -42,7 +42,7 @@ def test_what_is_as_usual_is_not_written() -> None:
 
 def test_all_kinds_are_composed() -> None:
     kinds = {act.kind for seed in range(400) for act in compose(seed).acts + data.scenario_of(seed).acts}
-    # Starting is what the end of other acts does; a person who starts a computer is one of those.
+    # No generator emits "start", because nodes start when another action ends.
     assert {str(kind.__struct_config__.tag) for kind in KINDS} - kinds == {"start"}
 
 

@@ -1,4 +1,4 @@
-"""Playing scenarios: what acts do, that peace ends them, what an outcome tells, that it is the same every time."""
+"""Running scenarios: the effects of actions, ending all faults, outcomes and determinism."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ CHAOS_SEEDS = range(9000, 9012)
 
 
 def played(*acts: AnyAct, nodes: int = 3, ends_s: float = 10.0, services: int = 0) -> Play:
-    """A scenario up to the moment before peace."""
+    """Run a scenario up to the moment before all faults end."""
     offered = tuple(FirstService(name=f"s{number}") for number in range(services))
     play = Play(Scenario(nodes=nodes, acts=acts, ends_s=ends_s, services=offered), seed=3)
     play.form()
@@ -61,7 +61,7 @@ def played(*acts: AnyAct, nodes: int = 3, ends_s: float = 10.0, services: int = 
 
 @pytest.mark.extended
 def test_chaos() -> None:
-    """A small piece of the hunt, always the same; `make chaos` is the large one."""
+    """Run a small fixed sample of the randomized simulation. `make chaos` runs the full one."""
     outcomes = [run_seed(Seed(seed)) for seed in CHAOS_SEEDS]
     for outcome in outcomes:
         assert not outcome.failed, outcome.report

@@ -1,4 +1,4 @@
-"""Virtual time, and that one seed gives one course of events."""
+"""Virtual time, simulated clocks, and determinism for a given seed."""
 
 from __future__ import annotations
 

@@ -1,14 +1,17 @@
-"""Compose files (compose-spec.io, and Coolify's additions) read as one service of a group: a household of containers (decision 0055).
+"""Translates a Compose file into one service, whose replicas are pods of containers (decision 0055).
 
-    reading.py     what is known beside the file, what is found wrong with it, and the small forms: sizes, times, flags
-    variables.py   where values come from, and which become secrets
-    document.py    from the files to one table of services: overrides, `include`, `extends`, profiles
-    doors.py       ports, the front door, addresses
-    mounts.py      volumes, configs, secrets as files
-    containers.py  one service of the file as one container
-    project.py     all of it as a specification, and the folder that is stored for it
+The input follows compose-spec.io, with Coolify's extensions.
 
-Invariant: nothing is silently left out. What colla does in another way is a note; what it cannot give is refused, all in one list.
+- `context.py`: the inputs besides the file, the collected errors, and parsers for scalar values.
+- `variables.py`: variable interpolation, and which values become secrets.
+- `document.py`: merging files, with overrides, `include`, `extends` and profiles.
+- `ports.py`: the ports, the main port and their URLs.
+- `mounts.py`: volumes, configs and secret files.
+- `containers.py`: one Compose service as one container.
+- `project.py`: the resulting specification, and the directory that is stored for it.
+
+Nothing is silently ignored. A key that colla handles differently produces a note, and all unsupported keys
+are reported together in one error.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ COMPOSE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "d
 
 
 def find_compose(path: Path) -> Path | None:
-    """The Compose file that is meant by a file, or by a folder in which no colla.toml says something else."""
+    """Return the Compose file that `path` refers to, or None.
+
+    `path` is a YAML file, or a directory that has a standard Compose file and no colla.toml.
+    """
     if path.is_file():
         return path if path.suffix in (".yaml", ".yml") else None
     if (path / "colla.toml").exists():

@@ -1,4 +1,7 @@
-"""One service of a Compose file as one container of the household. Every key is translated, noted or refused."""
+"""Translates one Compose service into one container.
+
+Each key is translated, noted as ignored, or rejected.
+"""
 
 from __future__ import annotations
 
@@ -39,33 +42,33 @@ ELSEWHERE: Final = (
     "image build platform environment env_file ports expose volumes volumes_from tmpfs configs secrets profiles scale"
     " stop_grace_period cap_drop container_name cpus mem_limit pids_limit links"
 )
-"""Keys that are read with another one, or for the whole household."""
+"""The keys that are read together with another key, or for the whole pod."""
 OTHERWISE: Final = {
-    "`colla logs` shows what is written": "logging log_driver log_opt attach",
-    "not passed on: they speak to tools that are not there": "labels label_file annotations develop",
-    "images are fetched when they are missing or called `latest`": "pull_policy pull_refresh_after",
-    "names and addresses are the household's own": "dns dns_opt dns_search domainname mac_address",
-    "the computer that runs it decides that": "blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_shares"
+    "ignored, because `colla logs` shows the output": "logging log_driver log_opt attach",
+    "ignored, because the tools that read them are not present": "labels label_file annotations develop",
+    "ignored; images are pulled when they are missing or tagged `latest`": "pull_policy pull_refresh_after",
+    "ignored, because the pod has its own DNS names and addresses": "dns dns_opt dns_search domainname mac_address",
+    "ignored, because the node that runs the service controls this": "blkio_config cgroup_parent cpu_count cpu_percent cpu_period cpu_quota cpu_shares"
     " cpu_rt_period cpu_rt_runtime cpuset mem_reservation mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt"
     " isolation userns_mode",
 }
-"""Why keys change nothing here."""
-NO_DEVICES: Final = "no service gets a computer's devices"
+"""The keys that have no effect in colla, grouped by the note that explains why."""
+NO_DEVICES: Final = "services cannot access a node's devices"
 REFUSED: Final = {
-    "privileged": "it would own a friend's computer",
-    "use_api_socket": "it would get the container engine, and so all of a friend's computer",
+    "privileged": "a privileged container could take over another member's machine",
+    "use_api_socket": "access to the container engine would give full control of another member's machine",
     "devices": NO_DEVICES,
     "device_cgroup_rules": NO_DEVICES,
     "gpus": NO_DEVICES,
-    "runtime": "the computer that runs it chooses that",
-    "external_links": "name other services of the group in `x-colla: {uses: [NAME]}`",
+    "runtime": "the node that runs the service chooses the runtime",
+    "external_links": "list other services of the group in `x-colla: {uses: [NAME]}` instead",
     **dict.fromkeys(
-        ("pid", "ipc", "uts", "cgroup"), "a container shares that neither with the computer nor with another"
+        ("pid", "ipc", "uts", "cgroup"), "a container cannot share this namespace with the host or with another container"
     ),
-    **dict.fromkeys(("post_start", "pre_stop"), "hooks are not run: make it a service that others wait for"),
+    **dict.fromkeys(("post_start", "pre_stop"), "hooks are not supported; use a separate service with `depends_on`"),
 }
 HARMLESS: Final = ("false", "no", "private", "shareable", "runc")
-"""Values with which a refused key asks for nothing."""
+"""The values with which an unsupported key requests nothing, and so is accepted."""
 CONDITIONS: Final = {
     "service_started": "started",
     "service_healthy": "healthy",
@@ -83,7 +86,11 @@ RESTARTS: Final = {
 
 
 class Image(msgspec.Struct, frozen=True):
-    """One to be fetched by its `name`, or built from `context`; `recipe` is a Dockerfile's path or its text."""
+    """Where a container's image comes from: it is pulled by `name`, or built from the directory `context`.
+
+    Attributes:
+        dockerfile: The Dockerfile's path, or its text if it is inline.
+    """
 
     name: str
     platform: str = ""
@@ -92,18 +99,22 @@ class Image(msgspec.Struct, frozen=True):
     args: tuple[tuple[str, str], ...] = ()
     target: str = ""
     repository: str = ""
-    """`ADDRESS#REVISION:FOLDER` of git, in which `context` lies."""
+    """For a remote build context, the Git repository as `URL#REVISION:DIRECTORY`."""
 
 
 def environment_of(reading: Reading, variables: Variables, name: str, service: Table) -> Table:
-    """With what its `env_file`s add, and values for bare names. Those of addresses stay as they are: they declare doors."""
+    """Return a Compose service's environment variables, including `env_file` entries and values for bare
+    names.
+
+    Coolify's address variables, such as `SERVICE_URL_APP`, stay unresolved because they declare ports.
+    """
     found: Table = {}
     for entry in service.get("env_file", ()):
         with reading.at(f"{name}.env_file"):
             path = reading.beside(entry["path"])
             if not path.exists() and not flag(entry.get("required"), True):
                 continue
-            # Two files may have one name with different values.
+            # Two files may define the same name with different values.
             prefix = (
                 ""
                 if entry["path"] == ".env"
@@ -123,7 +134,11 @@ def environment_of(reading: Reading, variables: Variables, name: str, service: T
 
 
 def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
-    """Raises `Unfit`."""
+    """Return the image that a Compose service pulls or builds.
+
+    Raises:
+        ComposeValueError: The service names no image, or its build is not supported.
+    """
     name, build = text(service.get("image")).strip(), table(service.get("build"))
     named = Image(name, text(service.get("platform")))
     if not build:
@@ -143,13 +158,13 @@ def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
     if recipe is None:
         raise reading.missing(files[0])
     if reading.circumstances.within is not None:
-        raise Unfit("building runs commands on this computer, which only `colla deploy` does")
+        raise Unfit("building runs commands on this machine, which only `colla deploy` may do")
     if beyond := [
         key
         for key in ("secrets", "ssh", "additional_contexts", "privileged", "entitlements")
         if build.get(key)
     ]:
-        raise Unfit(f"colla builds without {', '.join(beyond)}: build it yourself, and name it as `image`")
+        raise Unfit(f"colla cannot build with {', '.join(beyond)}; build the image yourself and set `image`")
     args = {key: variables.value(key) if said is None else text(said) for key, said in build["args"].items()}
     given = tuple((key, variables.clear(value)) for key, value in args.items() if value is not None)
     return Image(
@@ -158,7 +173,11 @@ def image_of(reading: Reading, variables: Variables, service: Table) -> Image:
 
 
 class ProgramReader:
-    """Each method below `read` takes what stands at one key, gives fields of `Program`, and may raise `Unfit`."""
+    """Translates one Compose service into a `ContainerSpec`.
+
+    Each `_read_...` method takes the value of one key, returns `ContainerSpec` fields, and may raise
+    `ComposeValueError`.
+    """
 
     def __init__(
         self, reading: Reading, variables: Variables, services: Mapping[str, Table], name: str
@@ -167,7 +186,7 @@ class ProgramReader:
         self._name, self._service = name, services[name]
 
     def read(self) -> Program:
-        """Without its image and mounts."""
+        """Return the container's specification, still without its image and mounts."""
         readers: dict[str, Callable[[Any], Table]] = {
             "command": lambda said: {"command": self._words(said)},
             "entrypoint": lambda said: {"entrypoint": None if said is None else self._words(said)},
@@ -226,10 +245,10 @@ class ProgramReader:
             return {"health": HealthCheck()}
         if not kind:
             if set(check) - {"disable"}:
-                self._note("healthcheck", "without a `test` the image's check counts, with its own times")
+                self._note("healthcheck", "without a `test`, the image's own health check and timings are used")
             return {}
         if kind not in ("CMD", "CMD-SHELL") or not words:
-            raise Unfit("its test is a line, or a list that begins with CMD, CMD-SHELL or NONE")
+            raise Unfit("`test` must be a string, or a list that starts with CMD, CMD-SHELL or NONE")
         health = HealthCheck(
             command=tuple(words) if kind == "CMD" else ("/bin/sh", "-c", *words),
             interval_s=min(seconds(check.get("interval"), 30.0), SECONDS_MAX),
@@ -247,10 +266,10 @@ class ProgramReader:
             raise Unfit(NO_DEVICES)
         for key in deploy:
             if key not in ("resources", "replicas", "restart_policy"):
-                self._note(f"deploy.{key}", "the group decides that itself")
+                self._note(f"deploy.{key}", "ignored, because colla manages this itself")
         cpus = text(limits.get("cpus", service.get("cpus"))) or "0"
         if not re.fullmatch(r"[0-9]*\.?[0-9]+", cpus):
-            raise Unfit(f"{cpus!r} is no number of processors")
+            raise Unfit(f"{cpus!r} is not a valid number of CPUs")
         memory_bytes = size_bytes(limits.get("memory", service.get("mem_limit")))
         processes = max(0, number(limits.get("pids", service.get("pids_limit"))))
         restart = self._restart(table(deploy.get("restart_policy")).get("condition"))
@@ -259,7 +278,7 @@ class ProgramReader:
     def _restart(self, said: Any) -> Table:
         word = text(said).partition(":")[0]
         if word and word not in RESTARTS:
-            raise Unfit("it is one of no, always, on-failure and unless-stopped")
+            raise Unfit("the value must be no, always, on-failure or unless-stopped")
         return {"restart": RESTARTS[word]} if word else {}
 
     def _networks(self, said: Any) -> Table:
@@ -268,7 +287,7 @@ class ProgramReader:
             names += texts(options.get("aliases"))
             if options.get("ipv4_address") or options.get("ipv6_address"):
                 self._note(
-                    "networks", "it gets another address than the file says: the others find it by its name"
+                    "networks", "the fixed IP address is ignored; other containers reach this one by its name"
                 )
         links = [link.partition(":") for one in self._services.values() for link in texts(one.get("links"))]
         names += [alias for service, _, alias in links if service == self._name]
@@ -278,7 +297,7 @@ class ProgramReader:
     def _network_mode(self, said: Any) -> Table:
         kind, _, other = text(said).partition(":")
         if kind == "host":
-            raise Unfit("no service is in a computer's own network: name its `ports` instead")
+            raise Unfit("host networking is not supported; list the `ports` instead")
         if kind == "none":
             return {"networks": ()}
         if not other:
@@ -286,7 +305,7 @@ class ProgramReader:
         for name, service in self._services.items():
             if other in (name, service.get("container_name")):
                 return {"network_of": name}
-        raise Unfit(f"{other} is no service of this file")
+        raise Unfit(f"{other} is not a service in this file")
 
     def _extra_hosts(self, said: Any) -> Table:
         lines = (
@@ -301,7 +320,7 @@ class ProgramReader:
                 found[name] = str(ipaddress.ip_address(address.strip(" []")))
             except ValueError:
                 self._note(
-                    "extra_hosts", f"{name} leads nowhere: no service reaches the computer that it runs on"
+                    "extra_hosts", f"{name} is ignored, because a service cannot reach the node that runs it"
                 )
         return {"extra_hosts": found}
 
@@ -315,9 +334,9 @@ class ProgramReader:
         for name, how in (dict.fromkeys(implied) | table(said)).items():
             condition = text(table(how).get("condition")) or "service_started"
             if name not in self._services:
-                raise Unfit(f"no service is called {name}")
+                raise Unfit(f"there is no service called {name}")
             if condition not in CONDITIONS:
-                raise Unfit(f"its condition is one of {', '.join(CONDITIONS)}")
+                raise Unfit(f"the condition must be one of {', '.join(CONDITIONS)}")
             after[name] = cast(Condition, CONDITIONS[condition])
         return {"after": after}
 
@@ -327,14 +346,14 @@ class ProgramReader:
             for each in (said, self._service.get("cap_drop"))
         )
         if beyond := [one for one in added if one not in USUAL_CAPABILITIES + FURTHER_CAPABILITIES]:
-            raise Unfit(f"{', '.join(beyond)} would open too much of a friend's computer")
+            raise Unfit(f"{', '.join(beyond)} would give too much access to another member's machine")
         usual = [one for one in USUAL_CAPABILITIES if one not in dropped and "ALL" not in dropped]
         return {"capabilities": tuple(dict.fromkeys(usual + added))}
 
     def _security(self, said: Any) -> Table:
         options = texts(said)
         if any(not one.startswith("no-new-privileges") for one in options):
-            self._note("security_opt", "it is confined as every container here, which most programs bear")
+            self._note("security_opt", "ignored; the standard confinement applies, which works for most programs")
         return {
             "no_new_privileges": any(re.fullmatch("no-new-privileges([:=]true)?", one) for one in options)
         }
@@ -352,5 +371,5 @@ class ProgramReader:
 
     def _sysctls(self, said: Any) -> Table:
         if beyond := [name for name in table(said) if not name.startswith("net.")]:
-            raise Unfit(f"{', '.join(beyond)} would change the computer; only net.… are a container's own")
+            raise Unfit(f"{', '.join(beyond)} would affect the host; only net.… sysctls are allowed")
         return {"sysctls": {name: text(value).strip() for name, value in table(said).items()}}

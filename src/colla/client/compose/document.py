@@ -1,7 +1,10 @@
-"""From a Compose file and those that it names to one table: override, `include`, `extends`, profiles, variables.
+"""Loads a Compose file into one mapping, applying overrides, `include`, `extends`, profiles and variables.
 
-Invariants: in what comes out, keys that have a short and a long form have the long one, and paths count from the first file's folder.
-Marks of secrets stand only where a program is told something. All is bounded, also what aliases of YAML make of few bytes.
+Invariants:
+- In the result, keys that have a short and a long syntax use the long one, and paths are relative to the
+  first file's directory.
+- Secret placeholders appear only in values that are passed to a program.
+- All work is bounded, including the expansion of YAML aliases.
 """
 
 from __future__ import annotations
@@ -33,22 +36,22 @@ DEPTH_MAX: Final = 32
 FILES_MAX: Final = 64
 SECTIONS: Final = ("services", "volumes", "networks", "configs", "secrets", OWN_KEY)
 TOLD: Final = ("environment", "command", "entrypoint", "test", "content")
-"""Keys below which a secret may stand."""
+"""The keys whose values may contain secret placeholders."""
 REPLACED: Final = ("command", "entrypoint", "test")
-"""Lists that a later file replaces; to others it adds."""
+"""The lists that a later file replaces. All other lists are extended."""
 AS_PAIRS: Final = ("environment", "labels", "sysctls", "depends_on", "networks")
 AS_LISTS: Final = ("env_file", "tmpfs", "volumes", "configs", "secrets")
 ANEW: Final = "x-anew"
-"""In a table: its keys that are tagged `!reset` or `!override`."""
+"""A synthetic key that lists the keys of a mapping that are tagged `!reset` or `!override`."""
 
 
 def bad_compose(path: Path, why: str) -> CollaError:
-    """A Compose file that cannot be understood."""
-    return CollaError("bad_compose", f"{path.name} is not right: {why}.", "Correct it, then deploy it again.")
+    """Return the `bad_compose` error for an invalid Compose file."""
+    return CollaError("bad_compose", f"{path.name} is invalid: {why}.", "Fix the file and deploy again.")
 
 
 class Document:
-    """Reads the files of one project."""
+    """Loads and merges the files of one Compose project."""
 
     def __init__(self, reading: Reading, variables: Variables) -> None:
         self._reading, self._variables = reading, variables
@@ -56,7 +59,11 @@ class Document:
         self._parsed: dict[Path, Table] = {}
 
     def read(self) -> Table:
-        """Raises `CollaError`: `bad_compose`, `not_installed`."""
+        """Return the merged Compose document, with variables interpolated and profiles applied.
+
+        Raises:
+            CollaError: `bad_compose` if a file is invalid, or `not_installed` if PyYAML is missing.
+        """
         reading, path = self._reading, self._reading.path
         overrides = [
             f"{path.stem}.override{suffix}" for suffix in (".yaml", ".yml") if path.name in COMPOSE_NAMES
@@ -68,7 +75,7 @@ class Document:
         except Unfit as why:
             raise bad_compose(path, str(why)) from None
         if found:
-            reading.note(found[0].name, "it is read too, as Compose does")
+            reading.note(found[0].name, "this override file is also applied, as in Compose")
         return whole
 
     def _project(
@@ -76,7 +83,7 @@ class Document:
     ) -> Table:
         reading, variables = self._reading, self._variables
         if depth > DEPTH_MAX or not paths:
-            raise Unfit("its `include` goes in a circle, or names no file")
+            raise Unfit("an `include` is circular or names no file")
         folder, outer = folder or paths[0].parent, variables.dotenv
         usual = reading.beside(".env", folder)
         for path in env_files or ([usual] if usual.is_file() else []):
@@ -116,7 +123,7 @@ class Document:
     def _service(self, path: Path, folder: Path, name: str, depth: int) -> Table:
         services = self._parse(path)["services"]
         if name not in services or depth > DEPTH_MAX:
-            raise Unfit(f"`extends` names {name}, which {path.name} does not have or which extends itself")
+            raise Unfit(f"`extends` refers to {name}, which is not in {path.name} or extends itself")
         service: Table = self._settled(table(services[name]), (name,))
         for key in list(service):
             said = service.pop(key)
@@ -165,7 +172,7 @@ class Document:
         return os.path.relpath(folder / named, self._reading.folder)
 
     def _chosen(self, services: Table) -> Table:
-        """Without those of profiles that nobody asked for, and those of which no copy is wanted."""
+        """Return the services without those in inactive profiles and those with zero replicas."""
         asked = (
             self._variables.clear(self._variables.value("COMPOSE_PROFILES") or "").replace(" ", "").split(",")
         )
@@ -173,10 +180,10 @@ class Document:
         for name, service in services.items():
             profiles = texts(service.get("profiles"))
             if profiles and not set(asked) & {"*", *profiles}:
-                self._reading.note(name, f"left out; --env COMPOSE_PROFILES={profiles[0]} takes it in")
+                self._reading.note(name, f"skipped; enable it with --env COMPOSE_PROFILES={profiles[0]}")
                 others.update(profiles)
             elif table(service.get("deploy")).get("replicas", service.get("scale")) == "0":
-                self._reading.note(name, "left out, since no copy is wanted")
+                self._reading.note(name, "skipped, because it has 0 replicas")
             else:
                 chosen[name] = service
         if not chosen and others:
@@ -190,7 +197,9 @@ class Document:
         return chosen
 
     def _settled(self, value: Any, place: tuple[str, ...]) -> Any:
-        """A copy with its variables settled; keys have none, nor the files that Coolify writes into `volumes`."""
+        """Return a copy with variables interpolated, except in keys and in Coolify's inline files under
+        `volumes`.
+        """
         self._count(len(place))
         if isinstance(value, list):
             return [self._settled(each, place) for each in value]
@@ -216,7 +225,7 @@ class Document:
     def _count(self, depth: int) -> None:
         self._values_left -= 1
         if self._values_left < 0 or depth > DEPTH_MAX or len(self._parsed) > FILES_MAX:
-            raise bad_compose(self._reading.path, "it holds too much")
+            raise bad_compose(self._reading.path, "it is too large or too deeply nested")
 
     def _parse(self, path: Path) -> Table:
         try:
@@ -227,7 +236,7 @@ class Document:
             ) from None
         if path not in self._parsed:
             try:
-                # Not the loader in C: nesting that is deep enough ends the process there.
+                # The C loader is avoided because deep nesting crashes the process there.
                 node = yaml.compose(self._reading.text_of(path), yaml.SafeLoader)
             except (yaml.YAMLError, RecursionError) as error:
                 why = " ".join(str(error).replace('"<unicode string>", ', "").split())
@@ -235,7 +244,7 @@ class Document:
             found = self._plain(node, 0) if node is not None else {}
             if not isinstance(found, dict) or not isinstance(found.get("services") or {}, dict):
                 raise bad_compose(path, "it has no `services`")
-            # The first version of the format has its services at the top.
+            # Version 1 of the format has its services at the top level.
             if "services" not in found and all(
                 isinstance(one, dict) and {"image", "build"} & set(one) for one in found.values()
             ):
@@ -244,7 +253,7 @@ class Document:
         return self._parsed[path]
 
     def _plain(self, node: Any, depth: int) -> Any:
-        """Tables, lists, texts and None."""
+        """Convert a YAML node to dicts, lists, strings and None."""
         self._count(depth)
         if node.id == "sequence":
             return [self._plain(each, depth + 1) for each in node.value]

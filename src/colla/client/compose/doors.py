@@ -1,7 +1,8 @@
-"""The ways into a household: which ports a Compose file opens, to which of them the service's name leads, and their addresses.
+"""Determines the ports that a Compose app opens, which of them is the main port, and their URLs.
 
-A file does not say which port is the one for people. In this order count: `x-colla.port`; what is declared for a proxy (Coolify's
-variables, labels of Traefik and Caddy, `VIRTUAL_PORT`); what is published; what is exposed. Among equals, who depends on the others.
+A Compose file does not say which port is meant for users. The precedence is `x-colla.port`, then ports
+declared for a reverse proxy (Coolify's variables, Traefik and Caddy labels, `VIRTUAL_PORT`), then published
+ports, then exposed ports. In a tie, the container that depends on the others wins.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ NOT_HTTP: Final = frozenset((
     2022, 2181, 2222, 3306, 3389, 3478, 4190, 4222, 5044, 5222, 5269, 5432, 5671, 5672, 5900, 6379, 6432, 6667, 6697, 6881, 7687, 7777,
     8443, 8883, 9042, 9092, 9229, 9300, 9443, 10011, 11211, 22000, 25565, 26257, 27015, 27017, 30033, 33060, 50051, 51413, 64738,
 ))  # fmt: skip
-"""Ports at which something else than plain HTTP is spoken, as a rule."""
+"""The ports that usually carry another protocol than plain HTTP."""
 NEVER_HTTP: Final = (22, 25, 1883, 3306, 5432, 6379, 25565, 27017)
-"""Not even where a file declares them for a proxy."""
+"""The ports that are not treated as HTTP even if the file declares them for a proxy."""
 USUAL_HTTP: Final = (80, 3000, 5000, 8000, 8080, 8081)
 _FOR_PEOPLE: Final = re.compile(r"front|web(?!s?ocket|hook)|proxy|nginx|caddy|dashboard|ui$", re.IGNORECASE)
 _BESIDE: Final = re.compile(
@@ -38,7 +39,7 @@ SAID, DECLARED, PUBLISHED, EXPOSED = range(4)
 
 
 class Doors:
-    """`ports`, the front door first, and the `home` address of that."""
+    """The ports of a Compose app. `ports` has the main port first, and `base_url` is the URL of that port."""
 
     def __init__(
         self, reading: Reading, variables: Variables, services: Mapping[str, Table], name: str, own: Table
@@ -50,7 +51,7 @@ class Doors:
             if said := text(own.get("port")):
                 program, _, port = said.partition(":")
                 if program not in services:
-                    raise Unfit("it is SERVICE:PORT, with a service of this file")
+                    raise Unfit("the value must be SERVICE:PORT, with a service from this file")
                 found.append((SAID, Port(program, number(port))))
         for program in sorted(services, key=lambda one: self.rank(one)[0]):
             with reading.at(f"{program}.ports"):
@@ -82,7 +83,7 @@ class Doors:
         yield from ((EXPOSED, port) for port in exposed)
 
     def _referred_to(self) -> Iterator[tuple[int, Port]]:
-        """Doors that a file in Coolify's dialect uses without declaring them."""
+        """Yield the ports that a Coolify template refers to without declaring them."""
         for program, service in self._services.items():
             for name in ADDRESS_MARK.findall(" ".join(map(str, service.get("environment", {}).values()))):
                 one = ADDRESS.fullmatch(name)
@@ -130,11 +131,11 @@ class Doors:
                 None if outer == port.number else outer,
             )
         if len(ports) > PORTS_MAX:
-            self._reading.refuse("ports", f"a service has {PORTS_MAX} at most, not {len(ports)}: name fewer")
+            self._reading.refuse("ports", f"a service can have at most {PORTS_MAX} ports, but this one has {len(ports)}")
         return tuple(ports.values())
 
     def rank(self, program: str) -> tuple[bool, ...]:
-        """The lower, the likelier it is what people open."""
+        """Return a sort key for a container. A lower key means that it is more likely the user-facing one."""
         image = text(self._services[program].get("image")).rpartition("/")[2].partition(":")[0]
         beside = _BESIDE.search(f"{program} {image}") or DATABASE_IMAGE.match(image)
         needed = any(program in one.get("depends_on", ()) for one in self._services.values())
@@ -147,12 +148,14 @@ class Doors:
                 return said
         if domains := known.said.domains or several(own.get("domains")):
             return f"https://{domains[0]}".lower()
-        # What was once its address may stand in its data.
+        # Keep the previous base URL, because the app may have stored it in its data.
         before = known.before.home if known.before else None
         return self._written_home() or before or f"http://{self._name}.localhost:{known.gateway_port}"
 
     def _written_home(self) -> str:
-        """The address that the file itself tells the program behind the front door."""
+        """Return the base URL that the file sets in the main container's environment, or "" if there
+        is none.
+        """
         if not self.ports or self._declared:
             return ""
         front = self.ports[0]
@@ -169,15 +172,19 @@ class Doors:
         return ""
 
     def address(self, port: Port) -> str:
-        """Of a door that speaks HTTP."""
+        """Return the URL of one of the app's HTTP ports."""
         if port == self.ports[0]:
             return self.home
         return f"http://{port.published or port.number}.{self._name}.localhost:{self._reading.circumstances.gateway_port}"
 
     def told(self, said: str, key: str = "") -> str:
-        """With addresses for their marks; `key` is the variable whose value this is.
+        """Replace the address placeholders in a string with URLs or host names.
 
-        Files that know `SERVICE_URL` mean a bare host by `SERVICE_FQDN`; the others have only that for both, and the place tells.
+        In files that also use `SERVICE_URL`, `SERVICE_FQDN` means a bare host. In other files it can mean
+        either, and the surrounding text decides.
+
+        Args:
+            key: The name of the variable whose value this is.
         """
 
         def address(mark: re.Match[str]) -> str:
@@ -199,7 +206,7 @@ class Doors:
         return ADDRESS_MARK.sub(address, said)
 
     def told_all(self, value: Any, key: str = "") -> Any:
-        """The same for all texts below."""
+        """Apply `substitute_urls` to every string in a nested structure."""
         if isinstance(value, dict):
             return {name: self.told_all(each, name) for name, each in value.items()}
         if isinstance(value, list):
@@ -225,5 +232,5 @@ def _range(said: str) -> range:
     first, _, last = said.partition("-")
     found = range(max(number(first), 1), number(last or first) + 1)
     if len(found) > PORTS_MAX or found.stop > 65536:
-        raise Unfit(f"{said} is no port, or more than the {PORTS_MAX} that a service can have")
+        raise Unfit(f"{said} is not a valid port, or is a range of more than {PORTS_MAX} ports")
     return found

@@ -1,8 +1,12 @@
-"""What the containers of a Compose file find instead of their images' files: volumes, binds, `tmpfs`, configs and secrets.
+"""Translates the mounts of a Compose file: volumes, bind mounts, `tmpfs`, configs and secrets.
 
-A service moves between computers, so no folder of a computer is mounted. What lies beside the file travels: as content, which each deploy
-renews, or as the beginning of kept data. Invariants: a folder that was kept stays kept; nothing is read by an absolute path but the time
-zone; files that look private travel as secrets or not at all.
+A service moves between nodes, so no host directory is mounted. Files next to the Compose file are uploaded,
+either as content that each deployment replaces, or as the initial data of a volume.
+
+Invariants:
+- A directory that was persistent stays persistent.
+- No absolute host path is read, except for the time zone.
+- Files that look private are uploaded as secrets or not at all.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from colla.client.compose.variables import Variables
 from colla.model.service import SECRET_MARK, Mount
 
 LOOKED_AT_MAX: Final = 5000
-"""Entries of a folder by which it is judged."""
+"""The most directory entries that are inspected to decide whether a directory holds data."""
 PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
 _TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
 _IN_EVERY_IMAGE: Final = re.compile(
@@ -58,7 +62,12 @@ _CODE_INSIDE: Final = re.compile(
 
 
 class Mounts:
-    """Of one project. `files` is what has to be stored for them, by its path in the object; `kept` says what for people."""
+    """The mounts of one Compose project.
+
+    Attributes:
+        files: The local paths or bytes to upload, by their path in the stored object.
+        volumes: A description of each persistent volume for users, by the volume's name.
+    """
 
     def __init__(self, reading: Reading, variables: Variables, whole: Table, own: Table) -> None:
         self._reading, self._variables, self._whole = reading, variables, whole
@@ -84,23 +93,31 @@ class Mounts:
         self._kept_at: set[str] = set()
 
     def check_kept(self) -> None:
-        """Once all are read: refuse what is to be kept and is not, or its owner would trust it with data."""
+        """Report an error for each path that the user asked to persist but that is not in a volume.
+
+        Call this after all mounts are read. Without the check, the user would wrongly rely on the path for
+        data.
+        """
         kept = [PurePosixPath(_plain(one)) for one in (*self.kept.values(), *sorted(self._kept_at))]
         for asked in self._said_kept:
             path = PurePosixPath(_plain(asked))
             around = not path.is_absolute() and any(one.is_relative_to(path) for one in kept)
             if not around and not any(map(path.is_relative_to, kept)):
-                how = "name a folder as it stands left of the colon under `volumes`, or add it there"
-                self._reading.refuse(f"keep {asked}", f"the file mounts no such folder: {how}")
+                how = "use a directory as it appears left of the colon under `volumes`, or add it there"
+                self._reading.refuse(f"volume {asked}", f"the file mounts no such directory: {how}")
 
     def of(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[Mount, ...]:
-        """Those of one service; of two at one place the later counts."""
+        """Return the mounts of the Compose service `name`. If two have the same target, the later one wins.
+
+        Args:
+            borrowers: The services that led here through `volumes_from`, used to detect cycles.
+        """
         service, found = self._services[name], list[Mount]()
         with self._reading.at(f"{name}.volumes_from"):
             for entry in texts(service.get("volumes_from")):
                 lender, _, how = entry.partition(":")
                 if lender not in self._services or lender in borrowers or len(borrowers) > 2:
-                    raise Unfit(f"{entry} is no service of this file that has volumes of its own")
+                    raise Unfit(f"{entry} is not a service in this file with its own volumes")
                 lent = self.of(lender, (*borrowers, name))
                 found += [
                     replace(one, read_only=one.read_only or how == "ro")
@@ -131,16 +148,16 @@ class Mounts:
         elif kind == "bind" and source:
             yield from self._bind(source, mount, entry)
         elif kind not in ("volume", "bind"):
-            raise Unfit(f"the type {kind} is none of volume, bind and tmpfs")
+            raise Unfit(f"the mount type {kind} is not supported; use volume, bind or tmpfs")
         elif driver.get("type") not in (None, "", "none", "tmpfs", "bind", "local") or declared.get(
             "driver"
         ) not in (None, "local"):
             raise Unfit(
-                f"{source} lies on another machine or needs a driver: without `driver` and `driver_opts` the group keeps it"
+                f"{source} is remote or needs a volume driver; remove `driver` and `driver_opts` to let colla store it"
             )
         else:
             if declared.get("external") not in (None, "false") or driver:
-                self._reading.note(source, "the group keeps this in a volume of its own, which begins empty")
+                self._reading.note(source, "replaced by a colla volume, which starts empty")
             whole = _safe(source or f"{name}{mount.target}".replace("/", "-"))
             self.kept.setdefault(whole, source or f"{mount.target} of {name}")
             part = _safe(posixpath.normpath(posixpath.join(whole, text(options.get("subpath")).lstrip("/"))))
@@ -159,17 +176,17 @@ class Mounts:
         elif source in _TIME_ZONE and Path(source).is_file():
             yield self._content(mount, Path(source).read_bytes())
         elif source in _TIME_ZONE or _IN_EVERY_IMAGE.fullmatch(source):
-            reading.note(source, "the container has its own")
+            reading.note(source, "not mounted, because the container has its own")
         elif _ENGINE.fullmatch(source):
-            raise Unfit(f"{source} would give it the container engine, and so all of a friend's computer")
+            raise Unfit(f"{source} would expose the container engine, and so give full control of another member's machine")
         elif _OF_THE_COMPUTER.fullmatch(source):
-            raise Unfit(f"{source} is a part of the computer, which no service sees")
+            raise Unfit(f"{source} is a host system path, which services cannot access")
         elif source.startswith(("/", "~")):
             if a_file:
                 raise Unfit(
-                    f"the file {source} does not travel: put it beside the Compose file, as ./{posixpath.basename(source)}"
+                    f"the host file {source} cannot be mounted; copy it next to the Compose file and use ./{posixpath.basename(source)}"
                 )
-            reading.note(source, "the group keeps this in a volume of its own, which begins empty")
+            reading.note(source, "replaced by a colla volume, which starts empty")
             yield self._kept(mount, source)
         elif (path := reading.beside(source)).is_file():
             yield self._file(mount, path)
@@ -181,7 +198,10 @@ class Mounts:
             yield self._kept(mount, source)
 
     def _kept(self, mount: Mount, source: str) -> Mount:
-        """A folder inside another that is kept is a part of that volume, unless it had its own before."""
+        """Return a volume mount.
+
+        A directory inside a persistent one shares its volume, unless it had its own before.
+        """
         path = PurePosixPath(source)
         around = [str(one) for one in (path, *path.parents)]
         before = [one for one in around if _volume_for(one) in self._kept_before]
@@ -191,7 +211,7 @@ class Mounts:
         return replace(mount, source=str(_volume_for(whole) / path.relative_to(whole)))
 
     def _holds_data(self, source: str) -> bool:
-        """Of a folder that has files already, Compose does not say whether those are the program's or its data."""
+        """Guess whether a bind-mounted directory holds data or code. A Compose file does not say which."""
         path = PurePosixPath(source)
         if source[0] in "/~" or any(_volume_for(str(one)) in self._to_keep for one in (path, *path.parents)):
             return True
@@ -211,11 +231,11 @@ class Mounts:
     def _folder(self, mount: Mount, source: str, path: Path) -> Mount:
         content = self._content(mount, path)
         if self._holds_data(source):
-            how = "kept as data, which begin with what is there now (every member can read that); later deploys leave them alone"
+            how = "becomes a volume that starts with the current files (which every member can read); later deployments do not overwrite it"
             self._reading.note(source, how)
             return replace(self._kept(mount, source), seed=content.source)
         if self._written_at[source]:
-            how = "renewed by each deploy; what the program writes there is lost, unless you name it with --volume"
+            how = "replaced by each deployment; the program's writes there are lost unless you pass it to --volume"
             self._reading.note(source, how)
         return content
 
@@ -223,10 +243,10 @@ class Mounts:
         shown = self._reading.shown(path)
         if _DATA_INSIDE.fullmatch(path.name) and not mount.read_only:
             raise Unfit(
-                f"{shown} is one file, and only folders are kept: mount a folder, and let the program keep it in there"
+                f"{shown} is a file, but only directories can be persistent; mount a directory and store the file in it"
             )
         if not mount.read_only:
-            self._reading.note(shown, "renewed by each deploy; what the program writes into it is lost")
+            self._reading.note(shown, "replaced by each deployment; the program's writes to it are lost")
         if PRIVATE_FILE.fullmatch(path.name) or path in self._reading.private:
             return self._written(
                 mount,
@@ -264,7 +284,7 @@ class Mounts:
         use = entry if isinstance(entry, dict) else {"source": entry}
         source = text(use.get("source"))
         if source not in self._whole[section]:
-            raise Unfit(f"{source!r} does not stand under `{section}` at the top of the file")
+            raise Unfit(f"{source!r} is not defined in the top-level `{section}` section")
         target = _target(posixpath.join(folder, text(use.get("target")) or source))
         owner = (number(use.get("uid")), number(use.get("gid")))
         mount = Mount("content", target, read_only=True, mode=mode(use.get("mode")) or 0o444, owner=owner)
@@ -324,5 +344,5 @@ def _safe(path: str) -> str:
 def _target(said: Any) -> str:
     path = posixpath.normpath("/" + text(said).strip().lstrip("/"))
     if path == "/":
-        raise Unfit(f"{text(said)!r} is no place in a container")
+        raise Unfit(f"{text(said)!r} is not a valid mount target")
     return path

@@ -1,4 +1,7 @@
-"""A whole Compose project as one service: read without touching an engine or the group, then staged as the folder that is stored."""
+"""Translates a whole Compose project into one service, and stages the directory that is uploaded for it.
+
+Reading a project needs neither a container engine nor the group. Only staging pulls and builds images.
+"""
 
 from __future__ import annotations
 
@@ -65,40 +68,56 @@ OWN_KEYS: Final = (
     "volume.size",
 )  # fmt: skip
 MEMORY_EACH_BYTES: Final = 256 << 20
-"""For each container that names no limit, and once more for all of them; twice that where the group has plenty."""
+"""The memory for each container without a limit, plus once for the pod.
+
+It is doubled if the group has plenty.
+"""
 START_S: Final = 600.0
-"""Until all containers are up: a first start makes databases and migrates them."""
+"""The time allowed for all containers to start. A first start may create and migrate databases."""
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
-"""With what is signed beside it, it fits one record."""
+"""The largest specification that fits in one record together with its signed metadata."""
 NOTHING_KNOWN: Final = Circumstances()
 
 
 class Project(msgspec.Struct, frozen=True):
-    """What a Compose file comes to. `plan` lacks its folder, and what only the images tell: `staged_project` adds both."""
+    """The result of translating a Compose file.
+
+    `plan` still lacks its directory and the metadata from the images. `stage_project` adds both.
+
+    Attributes:
+        generated: The names of the secrets whose values were generated.
+        variables: The variables that the user can or must set.
+        volumes: Descriptions of the persistent volumes.
+        notes: Remarks on where colla behaves differently from Compose.
+    """
 
     plan: DeployPlan
     images: dict[str, Image]
     files: dict[str, Path | bytes]
-    """Both by their paths in the object."""
+    """The files to upload. Like `images`, they are keyed by their path in the stored object."""
     private: frozenset[Path]
-    """Files that travel as secrets, and so in no folder."""
+    """The files that are uploaded as secrets, and are therefore excluded from uploaded directories."""
     secrets: dict[str, str]
-    """To be set with this deploy: those that the group does not hold so."""
+    """The secrets to set with this deployment: those for which the group does not have this value yet."""
     generated: tuple[str, ...]
     questions: tuple[Question, ...]
     kept: tuple[str, ...]
     notes: tuple[str, ...]
     fronts: tuple[str, ...]
-    """The programs, first those that people are likely to open."""
+    """The names of the containers, starting with the ones that are most likely user-facing."""
 
     def __repr__(self) -> str:
         return f"Project({self.plan.specification.name})"
 
     def check_answered(self) -> None:
-        """Raises `CollaError("values_missing")` unless all is chosen that must be."""
+        """Check that every required variable has a value.
+
+        Raises:
+            CollaError: `values_missing`, with a list of the variables.
+        """
         if lacking := [one for one in self.questions if one.required]:
             lines = [f"- {one.name}" + (f": {one.about}" if one.about else "") for one in lacking]
-            hint = f"Give each with --env {lacking[0].name}=…, or in a file with --secrets."
+            hint = f"Set each one with --env {lacking[0].name}=…, or in a file passed with --secrets."
             raise CollaError(
                 "values_missing",
                 "\n".join([f"{self.plan.specification.name} needs values for:", *lines]),
@@ -107,12 +126,12 @@ class Project(msgspec.Struct, frozen=True):
 
 
 def room_bytes(computers: Sequence[ComputerReport]) -> int:
-    """For `Circumstances`."""
+    """Return the most memory, in bytes, that any node with the container environment contributes."""
     return max((one.memory_bytes for one in computers if CONTAINER in one.environments), default=0)
 
 
 def project_name(path: Path, known: Circumstances) -> str:
-    """What the service will be called. Raises `CollaError` as `read_compose`."""
+    """Return the service name for a Compose file. Raises the same `CollaError` codes as `read_compose`."""
     reading = Reading(path, known)
     return known.said.name or _name(reading, Document(reading, Variables(reading, sparing=True)).read())
 
@@ -124,12 +143,17 @@ def _name(reading: Reading, whole: Table) -> str:
 
 
 def read_compose(path: Path, known: Circumstances = NOTHING_KNOWN) -> Project:
-    """Raises `CollaError`: `bad_compose` (with the line), `compose_unsupported` (with every key), `bad_name`, `bad_volume`, `not_installed`."""
+    """Translate the Compose file at `path` into a deployable project, without pulling or building images.
+
+    Raises:
+        CollaError: `bad_compose` (with the line), `compose_unsupported` (with every offending key),
+            `bad_name`, `bad_volume` or `not_installed`.
+    """
     try:
         reader = _Reader(Reading(path, known), sparing=False)
         if len(reader.variables.values.keys() | known.held.keys()) > SECRETS_MAX:
             reader = _Reader(Reading(path, known), sparing=True)
-            why = f"A service has {SECRETS_MAX} secrets at most: values that do not look like passwords can be read by every member."
+            why = f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like passwords can be read by every member."
             reader.reading.warnings[why] = None
         return reader.project()
     except Unfit as why:
@@ -167,7 +191,7 @@ class _Reader:
             if table(network).get("external") not in (None, "false"):
                 reading.note(
                     f"networks.{name}",
-                    "only the containers of this file are in it; the gateway is their proxy",
+                    "only this file's containers join this network; colla's gateway acts as their reverse proxy",
                 )
 
     def _own(self, whole: Table) -> Table:
@@ -182,10 +206,10 @@ class _Reader:
             if new_key := legacy_names.COMPOSE_KEYS.get(key):
                 self.reading.refuse(f"{OWN_KEY}.{key}", f"this key was renamed to `{new_key}`")
             elif key not in OWN_KEYS:
-                self.reading.refuse(f"{OWN_KEY}.{key}", f"{UNKNOWN}; it knows {', '.join(OWN_KEYS)}")
+                self.reading.refuse(f"{OWN_KEY}.{key}", f"{UNKNOWN}; the supported keys are {', '.join(OWN_KEYS)}")
             elif self.known.template and key not in ("port", "memory", "volume.exclude", "protocol"):
                 self.reading.refuse(
-                    f"{OWN_KEY}.{key}", "that is for who installs it to say, not for a catalogue"
+                    f"{OWN_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
                 )
         if self.known.template and (before := self.known.before):
             own |= {"public": str(before.public), "domains": list(before.domains)}
@@ -208,18 +232,21 @@ class _Reader:
         try:
             graphlib.TopologicalSorter({one.name: one.after for one in programs}).prepare()
         except graphlib.CycleError as circle:
-            self.reading.refuse("depends_on", f"these wait for each other: {', '.join(circle.args[1][1:])}")
+            self.reading.refuse("depends_on", f"these services depend on each other in a cycle: {', '.join(circle.args[1][1:])}")
         return tuple(programs)
 
     def _check(self, place: str, value: Program | Specification) -> None:
-        """The bounds stand at the fields of the model."""
+        """Report an error if `value` violates the constraints declared on the model's fields."""
         try:
             msgspec.json.decode(msgspec.json.encode(value), type=type(value))
         except msgspec.ValidationError as error:
-            self.reading.refuse(place, f"it is out of bounds ({error})")
+            self.reading.refuse(place, f"a value is out of range ({error})")
 
     def _add_given(self) -> None:
-        """What is given, now or earlier, and is no variable of the file goes to who has one of that name, else to the front."""
+        """Add the `--env` values, current or earlier, that are not variables of the file.
+
+        Each goes to the containers that already set a variable of that name, or else to the main container.
+        """
         earlier = [
             key for one in (self.known.before.programs if self.known.before else ())
             for key, value in one.env.items() if value == secret_mark(f"GIVEN_{key}")
@@ -254,7 +281,7 @@ class _Reader:
         if len(msgspec.msgpack.encode(specification)) > SPECIFICATION_BYTES_MAX:
             reading.refuse(
                 "services",
-                f"their variables and commands have more than {SPECIFICATION_BYTES_MAX >> 10} KiB together",
+                f"the variables and commands exceed {SPECIFICATION_BYTES_MAX >> 10} KiB in total",
             )
         reading.check()
         copies = said.replicas or self._copies()
@@ -291,7 +318,7 @@ class _Reader:
         if ports and ports[0].protocol != "udp":
             ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
         starts_s = sum(one.health.start_period_s for one in self.programs if one.health)
-        # The pages at one of its doors may ask at the others.
+        # Pages served on one of the app's ports may send requests to its other ports.
         further = [
             f"http://{one.published or one.number}.{self.name}.localhost"
             for one in ports[1:]
@@ -323,7 +350,7 @@ class _Reader:
         uses, internet = texts(self.own.get("uses")), self.known.said.internet
         for name in uses:
             if not USED_PATTERN.fullmatch(name) and name != OUTGOING_USE:
-                self.reading.refuse(f"{OWN_KEY}.uses", f"{name!r} is no service, nor {OUTGOING_USE}")
+                self.reading.refuse(f"{OWN_KEY}.uses", f"{name!r} is neither a valid service name nor {OUTGOING_USE}")
         if internet is None:
             before = self.known.before
             internet = OUTGOING_USE in uses if "uses" in self.own else before is not None and before.outgoing
@@ -339,16 +366,16 @@ class _Reader:
         if unbounded and known.before and len(known.before.programs) == len(each):
             memory = max(known.before.limits.memory_bytes, *(one.memory_bytes for one in each))
         elif memory // 2 <= known.room_bytes < memory:
-            # Limits are what each may take at worst; they seldom all do.
+            # Limits are worst cases, and the containers rarely all reach them at once.
             memory = known.room_bytes
         return Limits(
             memory_bytes=known.said.memory_bytes or size_bytes(self.own.get("memory")) or memory,
-            # With more, only its owner's computers would run it.
+            # With a higher limit, only the owner's nodes would run the service.
             processes=number(self.own.get("processes"), STRANGER_PROCESSES_MAX),
         )
 
     def _copies(self) -> int:
-        """Of the whole household; 0 where the file does not say."""
+        """Return the number of replicas of the whole pod, or 0 if the file does not specify one."""
         wanted = {
             name: number(table(one.get("deploy")).get("replicas", one.get("scale")))
             for name, one in self.services.items()
@@ -356,7 +383,7 @@ class _Reader:
         copies = 0 if self.mounts.kept else min(wanted.values())
         for name, count in wanted.items():
             if count > max(copies, 1):
-                self.reading.note(f"{name}.replicas", "a household has one of each of its containers")
+                self.reading.note(f"{name}.replicas", "ignored, because a pod runs one instance of each container")
         return copies
 
     def _note_ways(self, specification: Specification) -> None:
@@ -369,13 +396,21 @@ class _Reader:
                 self.reading.note(place, f"reached at {self.doors.address(port)}")
             elif len(specification.ports) > 1 and not self.known.template:
                 self.reading.note(
-                    place, "the service's name leads here; `x-colla: {port: SERVICE:PORT}` chooses another"
+                    place, "this is the service's main port; choose another with `x-colla: {port: SERVICE:PORT}`"
                 )
 
 
 @contextmanager
 def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
-    """The whole plan, for as long as its folder is there. Blocks while images are fetched and built. Raises `CollaError` as `engine`."""
+    """Pull and build the project's images into a temporary directory, and yield the complete deploy plan.
+
+    This blocks. The directory is deleted when the context exits.
+
+    Args:
+        report: Receives progress messages.
+    Raises:
+        CollaError: A required variable has no value, or an image could not be pulled or built.
+    """
     project.check_answered()
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         folder = Path(temporary) / "files"
@@ -386,7 +421,7 @@ def staged_project(project: Project, say: engine.Say) -> Iterator[DeployPlan]:
             else:
                 _build(image, image.context, folder / place, say)
         warnings = [
-            f"{one} looks private and stays here. Mounted by itself, it travels as a secret."
+            f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
             for one in left_out
         ]
         plan = project.plan
@@ -414,7 +449,7 @@ def _build(image: Image, context: Path, folder: Path, say: engine.Say) -> None:
 def _check_out(repository: str, folder: Path) -> None:
     address, _, rest = repository.partition("#")
     if not shutil.which("git"):
-        raise CollaError("not_installed", f"{address} is fetched by git, which is not here.", "Install git.")
+        raise CollaError("not_installed", f"Fetching {address} requires git, which is not installed.", "Install git.")
     folder.mkdir()
     fetch = ["fetch", "--depth=1", "--", address, rest.partition(":")[0] or "HEAD"]
     for words in (
@@ -426,11 +461,11 @@ def _check_out(repository: str, folder: Path) -> None:
         done = subprocess.run(["git", *words], cwd=folder, capture_output=True, errors="replace")
         if done.returncode:
             why = f"{repository} cannot be fetched: {done.stderr.strip()[-400:]}"
-            raise CollaError("image_not_built", why, "Check its address, or clone it and name the folder.")
+            raise CollaError("image_not_built", why, "Check the URL, or clone the repository and use its directory as the build context.")
 
 
 def write_content(project: Project, folder: Path) -> list[Path]:
-    """Write what is mounted below the object's folder; returns the private files that were left out of folders."""
+    """Copy the project's mounted files into `directory`, and return the private files that were skipped."""
     left_out: list[Path] = []
 
     def staying(within: str, names: list[str]) -> list[str]:
@@ -456,15 +491,17 @@ def write_content(project: Project, folder: Path) -> list[Path]:
                 shutil.copy(what, folder / place)
         except OSError as error:
             why = error.args[0][0][2] if isinstance(error, shutil.Error) else error
-            hint = "Give yourself the right to read it, or move it away to begin without."
+            hint = "Make it readable, or move it away to start without it."
             raise CollaError(
-                "unreadable", f"What the Compose file mounts cannot be copied: {why}.", hint
+                "unreadable", f"A path that the Compose file mounts cannot be copied: {why}.", hint
             ) from None
     return left_out
 
 
 def _with_images(project: Project, folder: Path) -> Specification:
-    """A `VOLUME` of an image is kept too; where the file opens no port, one that an image exposes is the door."""
+    """Return the specification with the images' `VOLUME`s, and with an exposed port if the file opens
+    none.
+    """
     specification = project.plan.specification
     programs = {one.name: one for one in specification.programs}
     if any(
@@ -480,7 +517,7 @@ def _with_images(project: Project, folder: Path) -> Specification:
         for port in sorted(
             exposed(folder / programs[name].folder), key=lambda one: (one in NOT_HTTP, one not in USUAL_HTTP)
         )
-        # A database beside a program was not published, and is not.
+        # A database next to an app stays unpublished.
         if port not in NOT_HTTP or len(programs) == 1
     ]
     if found and found[0].protocol == "http":

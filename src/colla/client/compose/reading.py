@@ -1,7 +1,8 @@
-"""One reading of a Compose file: what is known beside it, what is found on the way, and the small forms of its values.
+"""The shared context for reading a Compose file: its inputs, its collected errors, and parsers for values.
 
-Every scalar of a file is text here, as in YAML 1.2 and unlike PyYAML's habit: `22:22` is no number of seconds, `no` is no flag, and
-`3.10` keeps its zero. Invariant: every path of this computer that a file names passes `Reading.beside`.
+Every YAML scalar is kept as a string, which avoids PyYAML's YAML 1.1 conversions: `22:22` is not a base-60
+number, `no` is not a Boolean, and `3.10` keeps its zero. Every local path that a file names goes through
+`ComposeContext.resolve_path`.
 """
 
 from __future__ import annotations
@@ -23,41 +24,46 @@ from colla.model.service import Specification
 Table = dict[str, Any]
 FILE_BYTES_MAX: Final = 1 << 20
 OWN_KEY: Final = "x-colla"
-UNKNOWN: Final = "colla has nothing like it"
+UNKNOWN: Final = "colla does not support this key"
 _TIME: Final = re.compile(r"(\d{1,9}(?:\.\d+)?)(h|ms|m|s|us|ns|$)")
 _SECONDS: Final = {"h": 3600, "m": 60, "s": 1, "": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
 class Circumstances(msgspec.Struct, frozen=True):
-    """All that counts beside the files. `said.env` are values for the file's variables."""
+    """Everything besides the files that affects a Compose deployment.
+
+    `options.env` sets the file's variables.
+    """
 
     said: Said = NOTHING_SAID
     secret: tuple[str, ...] = ()
-    """Those of them that are secrets whatever they look like."""
+    """The names in `options.env` that are secrets regardless of how they look."""
     before: Specification | None = None
-    """The version that this one follows."""
+    """The currently deployed specification, if the service already exists."""
     held: dict[str, str | None] = {}
-    """The secrets of that one; None where this computer cannot read the value."""
+    """The secrets of the deployed service. A value is None if this node cannot decrypt it."""
     gateway_port: int = 8642
     room_bytes: int = 0
-    """The most memory that one of the group's computers gives to containers."""
+    """The most memory that any single node contributes to containers."""
     within: Path | None = None
-    """For files of others: nothing outside of this folder is read, and nothing is built."""
+    """For untrusted files: the only directory that may be read. Building images is also forbidden."""
     template: bool = False
-    """It is of a catalogue, and so in Coolify's dialect whatever it looks like."""
+    """Whether the file comes from an app catalog, and is therefore always read as a Coolify template."""
     port: int = 0
-    """Where the catalogue says that it answers."""
+    """The app's port according to the catalog, or 0."""
 
     def __repr__(self) -> str:
         return "Circumstances(…)"
 
 
 class Unfit(Exception):
-    """What stands at some place of the file cannot be given; the text says why."""
+    """A value in a Compose file is invalid or unsupported. The message says why."""
 
 
 class Reading:
-    """What all parts of the reader share."""
+    """The state shared while reading one Compose project: its inputs, and the errors and notes found
+    so far.
+    """
 
     def __init__(self, path: Path, circumstances: Circumstances) -> None:
         self.path = path
@@ -66,98 +72,117 @@ class Reading:
         self.problems: dict[str, None] = {}
         self.warnings: dict[str, None] = {}
         self.private: set[Path] = set()
-        """Files whose contents became secrets."""
+        """The files whose contents became secrets."""
         self._notes: dict[str, dict[str, None]] = {}
 
     @contextmanager
     def at(self, place: str) -> Iterator[None]:
-        """What is `Unfit` inside is refused under this name, and the reading goes on behind it."""
+        """Record a `ComposeValueError` raised in the block as an error at the key `place`, and continue after
+        it.
+        """
         try:
             yield
         except Unfit as why:
             self.refuse(place, str(why))
 
     def refuse(self, place: str, why: str) -> None:
+        """Record an error at the key `place`. `raise_errors` reports all errors together."""
         self.problems[f"{place}: {why}"] = None
 
     def note(self, place: str, text: str) -> None:
+        """Record a remark for the user about the key `place`."""
         self._notes.setdefault(text, {})[place] = None
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """Each once, behind all the places that it is about."""
+        """The recorded notes. Each appears once, prefixed with all keys that it applies to."""
         return tuple(f"{', '.join(places)}: {text}" for text, places in self._notes.items())
 
     def check(self) -> None:
-        """Raises `CollaError("compose_unsupported")` with all that was refused so far, a line each."""
+        """Raise all recorded errors together, if there are any.
+
+        Raises:
+            CollaError: `compose_unsupported`, with one line per error.
+        """
         if self.problems:
             lines = [
-                f"{self.path.name} asks for what colla cannot give:",
+                f"{self.path.name} uses features that colla does not support:",
                 *(f"- {one}" for one in self.problems),
             ]
-            hint = "Change these, or take them out if the program can do without."
+            hint = "Change these keys, or remove them if the app works without them."
             raise CollaError("compose_unsupported", "\n".join(lines), hint)
 
     def beside(self, named: str, folder: Path | None = None) -> Path:
-        """The path that a file in `folder` means. Raises `Unfit`."""
+        """Resolve a path from a Compose file against `directory`, which defaults to the project's directory.
+
+        Raises:
+            ComposeValueError: The path leads outside the directory to which untrusted files are confined.
+        """
         path, within = ((folder or self.folder) / named).resolve(), self.circumstances.within
         if within is not None and not path.is_relative_to(within.resolve()):
-            raise Unfit(f"{named} is not among the files that came with it")
+            raise Unfit(f"{named} is outside the app's own files")
         return path
 
     def shown(self, path: Path) -> str:
-        """A path as the file would name it."""
+        """Return `path` relative to the project's directory, for use in messages."""
         return os.path.relpath(path, self.folder)
 
     def text_of(self, path: Path) -> str:
-        """Raises `Unfit`."""
+        """Return the content of a UTF-8 text file.
+
+        Raises:
+            ComposeValueError: The file is missing, unreadable, not text, or larger than `FILE_BYTES_MAX`.
+        """
         try:
             with path.open("rb") as file:
                 data = file.read(FILE_BYTES_MAX + 1)
             if len(data) > FILE_BYTES_MAX:
-                raise Unfit(f"{self.shown(path)} is too long")
+                raise Unfit(f"{self.shown(path)} is too large")
             return data.decode("utf-8-sig")
         except FileNotFoundError:
             raise self.missing(path) from None
         except OSError as error:
             raise Unfit(f"{self.shown(path)} cannot be read ({error.strerror})") from None
         except UnicodeDecodeError:
-            raise Unfit(f"{self.shown(path)} is no text") from None
+            raise Unfit(f"{self.shown(path)} is not UTF-8 text") from None
 
     def missing(self, path: Path) -> Unfit:
-        """What to say of a file that is not there."""
+        """Return the error for a missing file. It suggests copying an example file if there is one."""
         forms = ("{}.example", "{}.sample", "{}.template", "{}.dist", "example{}", "sample{}")
         models = [name for form in forms if (path.parent / (name := form.format(path.name))).is_file()]
-        how = f"copy {models[0]} to it" if models else "make it as the program's page says"
-        return Unfit(f"the file {self.shown(path)} is not there: {how}")
+        how = f"copy {models[0]} to it" if models else "create it as the app's documentation describes"
+        return Unfit(f"the file {self.shown(path)} does not exist: {how}")
 
 
 def table(value: Any) -> Table:
-    """Raises `Unfit`, as all of the following."""
+    """Return a YAML value as a dict, or `{}` if it is empty. Raises `ComposeValueError` for other types."""
     if not isinstance(value or {}, dict):
-        raise Unfit("it has names and values below it in Compose files")
+        raise Unfit("the value must be a mapping")
     return value or {}
 
 
 def text(value: Any) -> str:
-    """A scalar; nothing is empty."""
+    """Return a YAML scalar as a string, or "" for null. Raises `ComposeValueError` for a list or mapping."""
     if not isinstance(value, str | None):
-        raise Unfit("it is one value in Compose files")
+        raise Unfit("the value must be a scalar, not a list or mapping")
     return value or ""
 
 
 def several(value: Any) -> list[Any]:
-    """A list, or one value that stands for it."""
+    """Return a YAML value as a list.
+
+    A single value becomes a list of one, and an empty value becomes `[]`.
+    """
     return value if isinstance(value, list) else [value] if value else []
 
 
 def texts(value: Any) -> tuple[str, ...]:
-    """The same, of scalars."""
+    """Return a YAML scalar or list of scalars as a tuple of strings. Raises `ComposeValueError` otherwise."""
     return tuple(map(text, several(value)))
 
 
 def pairs(value: Any) -> Table:
-    """A table, or a list of `NAME=VALUE` and bare names, which have None."""
+    """Return a mapping, or a list of `NAME=VALUE` entries, as a dict. A bare `NAME` gets the value None."""
     if isinstance(value, dict):
         return dict(value)
     split = [one.partition("=") for one in texts(value) if one]
@@ -165,7 +190,7 @@ def pairs(value: Any) -> Table:
 
 
 def flag(value: Any, default: bool = False) -> bool:
-    """True or false, in any of the spellings of YAML."""
+    """Parse a YAML Boolean such as `true`, `yes` or `on`. Raises `ComposeValueError` if it is invalid."""
     word = text(value).lower()
     if word not in ("", "true", "yes", "y", "on", "1", "false", "no", "n", "off", "0"):
         raise Unfit(f"{word!r} is neither true nor false")
@@ -173,28 +198,34 @@ def flag(value: Any, default: bool = False) -> bool:
 
 
 def number(value: Any, default: int = 0) -> int:
-    """A whole one."""
+    """Parse an integer, or return `default` for an empty value.
+
+    Raises `ComposeValueError` if it is invalid.
+    """
     if not re.fullmatch(r"(-?[0-9]{1,18})?", text(value)):
-        raise Unfit(f"{value!r} is no whole number")
+        raise Unfit(f"{value!r} is not an integer")
     return int(value or default)
 
 
 def size_bytes(value: Any) -> int:
-    """0 where nothing is said."""
+    """Parse a size such as `512M` into bytes, or return 0 for an empty value. Raises `ComposeValueError`."""
     size = parse_size(text(value).strip() or "0")
     if size is None:
-        raise Unfit(f"{value!r} is no amount of memory, as 512M")
+        raise Unfit(f"{value!r} is not a size such as 512M")
     return size
 
 
 def seconds(value: Any, default: float) -> float:
-    """No time at all is how Compose says that the default holds."""
+    """Parse a duration such as `1m30s` into seconds.
+
+    As in Compose, zero or an empty value means `default`.
+    """
     if _TIME.sub("", text(value)):
-        raise Unfit(f"{value!r} is no time, as 1m30s")
+        raise Unfit(f"{value!r} is not a duration such as 1m30s")
     return sum(float(amount) * _SECONDS[unit] for amount, unit in _TIME.findall(text(value))) or default
 
 
 def mode(value: Any) -> int | None:
-    """Permissions: octal, however they are written, unless they cannot be."""
+    """Parse file permissions as octal, or as decimal if the digits are not octal. Return None if empty."""
     digits = text(value).removeprefix("0o")
     return int(digits, 8) if re.fullmatch("[0-7]{1,5}", digits) else number(digits) if digits else None

@@ -1,11 +1,14 @@
-"""The variables of a Compose file: where their values come from, and how they stand in what is deployed.
+"""Resolves the variables of a Compose file, and decides which values become secrets.
 
-In this order: what the person gives now; the `.env`; what the group holds from earlier deploys; what is generated; the file's default.
-Nothing comes from the shell. Invariants:
+The precedence is: values given for this deployment, the `.env` file, secrets stored by earlier deployments,
+generated values, and the file's defaults. The shell's environment is never read.
 
-- What does not stand in the file itself is kept as a secret of the service, and only its mark stands in the specification, which every
-  member reads. The exceptions: places that are no words for a program (`clear`), and harmless values where there are too many (`sparing`).
-- A password that the group holds is changed by no deploy unless it is given expressly: a database reads its own only when it is made.
+Invariants:
+- A value that is not in the Compose file itself is stored as a secret. The specification, which every member
+  can read, holds only a placeholder. The exceptions are keys that are not passed to a program
+  (`reveal_secrets`), and harmless values if there are too many secrets (`minimize_secrets`).
+- A deployment changes a stored password only if the user gives it explicitly, because a database reads its
+  password only when it is created.
 """
 
 from __future__ import annotations
@@ -29,11 +32,11 @@ from colla.model.service import SECRET_MARK, is_secret_name, secret_mark
 
 NESTED_MAX: Final = 16
 WRITTEN_CHARACTERS_MAX: Final = 8 << 20
-"""By all variables of one file together: one may be made of many others."""
+"""The most characters that all variables of one file may expand to. Variables can nest exponentially."""
 TOKEN_LASTS_S: Final = 100 * 365 * 24 * 3600
 ADDRESS: Final = re.compile(r"SERVICE_(FQDN|URL)_(\w+?)(?:_([0-9]{2,5}))?")
 ADDRESS_MARK: Final = re.compile("\0(\\w+)\0")
-"""Stands for an address until the doors are known."""
+"""Matches the placeholder that stands for a URL until the app's ports are known."""
 GENERATED: Final = re.compile(
     r"SERVICE_(PASSWORD(?:WITHSYMBOLS)?|(?:LOWERCASE)?USER|(?:REAL)?BASE64|HEX|SUPABASEANON|SUPABASESERVICE)"
     r"(?:_(16|32|64|128))?_\w+"
@@ -52,25 +55,31 @@ _OWN_KEY: Final = re.compile(
 )
 _USE: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)(:?[-?+]|(?=\}))|(\{))", re.ASCII)
 _OF_THE_SHELL: Final = {"PWD": ".", "HOME": "~"}
-"""As they begin the paths of volumes."""
+"""The values of shell variables that commonly start volume paths."""
 
 
 def looks_private(name: str, value: str = "") -> bool:
-    """Whether a variable is a password or key, or an address with one inside."""
+    """Return whether a variable seems to hold a password, a key, or a URL with credentials."""
     if value.lower() in ("true", "false", "yes", "no", "0", "1"):
         return False
     return bool(_PRIVATE.search(name) or GENERATED.fullmatch(name) or re.search(r"://[^/@]*:[^/@]+@", value))
 
 
 def secret_name(name: str) -> str:
-    """Under which name a variable is kept."""
+    """Return a valid secret name for a variable. An invalid name is sanitized and gets a hash as a suffix."""
     if is_secret_name(name):
         return name
     return f"_{re.sub('[^A-Za-z0-9]', '_', name)[:38]}_{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 
 class Variables:
-    """Of one reading. `values` has all secrets that were met, None where the group holds what this computer cannot read."""
+    """The variables of one Compose project.
+
+    Attributes:
+        values: All secrets found so far. A value is None if the group stores it and this node cannot decrypt
+            it.
+        prompts: The variables that the user can or must set.
+    """
 
     def __init__(self, reading: Reading, *, sparing: bool) -> None:
         self._reading = reading
@@ -88,7 +97,9 @@ class Variables:
         self.named: set[str] = set()
 
     def survey(self, services: Mapping[str, Table]) -> None:
-        """Learn what only the whole of a file tells, before any of it is settled."""
+        """Collect defaults, internal passwords and the dialect from all services, before any
+        interpolation.
+        """
         users: dict[str, set[str]] = {}
         defaults: dict[str, str] = {}
         assigned: dict[str, str] = {}
@@ -103,7 +114,8 @@ class Variables:
                         defaults.setdefault(use[3], line[use.end() : _closing(line, use.end())])
         self.coolify |= any(ADDRESS.fullmatch(one) or GENERATED.fullmatch(one) for one in users)
         if self.coolify:
-            # There all services share one table of variables, into which each writes its defaults and its environment.
+            # In Coolify, all services share one table of variables, which holds every service's defaults and
+            # environment.
             self._defaults = {
                 name: said
                 for name, said in (assigned | defaults).items()
@@ -117,7 +129,11 @@ class Variables:
                 self._own_passwords.add(name)
 
     def read_env(self, path: Path, *, raw: bool = False) -> dict[str, str]:
-        """The values of a file with lines `NAME=VALUE`, in clear. Raises `Unfit`."""
+        """Return the plaintext values of an env file. With `raw`, quotes and variables are not interpreted.
+
+        Raises:
+            ComposeValueError: The file cannot be read or has an invalid variable.
+        """
         self._reading.private.add(path)
         content = self._reading.text_of(path).replace("\r\n", "\n")
         if raw:
@@ -132,7 +148,11 @@ class Variables:
         return found
 
     def settled(self, said: str) -> str:
-        """The text with values, or their marks, for its variables. Raises `Unfit`."""
+        """Return the text with each variable replaced by its value or by its secret placeholder.
+
+        Raises:
+            ComposeValueError: A variable reference is malformed, or the expansion is too large.
+        """
         return self._settled(said, self.value, 0)
 
     def _settled(self, said: str, value_of: Callable[[str], str | None], depth: int) -> str:
@@ -141,7 +161,7 @@ class Variables:
             end = _closing(said, use.end()) if use[3] else use.end()
             if use[5] or (use[3] and end == len(said)):
                 raise Unfit(
-                    f"{said[use.start() :][:30]!r} is no variable (a dollar sign itself is written $$)"
+                    f"{said[use.start() :][:30]!r} is not a valid variable reference (write $$ for a literal dollar sign)"
                 )
             rest = said[use.end() : end]
             value = use[1] or self._one(use[2] or use[3], use[4] or "", rest, value_of, depth + 1)
@@ -153,7 +173,7 @@ class Variables:
     def _spend(self, value: str) -> str:
         self._left -= len(value) + 64
         if self._left < 0:
-            raise Unfit("its variables hold too much")
+            raise Unfit("its variables expand to too much text")
         return value
 
     def _one(self, name: str, how: str, rest: str, value_of: Callable[[str], str | None], depth: int) -> str:
@@ -166,7 +186,7 @@ class Variables:
             return "" if value is None else self._settled(rest, value_of, depth)
         if value is not None:
             return value
-        # In Coolify's files what follows `?` is a proposal, not a complaint.
+        # In Coolify's files, the text after `?` is a suggested value instead of an error message.
         if how.endswith("-") or (how and rest and self.coolify):
             default = self._settled(rest, value_of, depth)
             self.ask(
@@ -186,7 +206,12 @@ class Variables:
         return ""
 
     def ask(self, name: str, *, required: bool = False, about: str = "", default: str | None = "") -> None:
-        """Remember that a person could choose this. A `default` of None: the file itself says that it may stay empty."""
+        """Record that the user can set the variable `name`, or must set it if `required`.
+
+        Args:
+            default: The file's default. "" means that there is none, and None that the file allows an empty
+                value.
+        """
         if required or name not in self.questions:
             lacking = default == ""
             self.questions[name] = Question(
@@ -194,7 +219,7 @@ class Variables:
             )
 
     def value(self, name: str) -> str | None:
-        """What stands for a variable; None if it has no value."""
+        """Return the value or placeholder to substitute for a variable, or None if it is unset."""
         self.named.add(name)
         found = self.kept(name, self.dotenv.get(name))
         if found:
@@ -206,17 +231,24 @@ class Variables:
         return _OF_THE_SHELL.get(name) if found is None else found
 
     def kept(self, name: str, written: str | None, *, private: bool = False) -> str | None:
-        """What stands for a value that is `written` beside the file, or given, or held under this name."""
+        """Register a variable's value as a secret, and return the text to substitute for it.
+
+        An explicit value takes precedence over `file_value`, and so does a stored password.
+
+        Returns:
+            The secret's placeholder, the plain value if it does not become a secret, or None if there is no
+            value.
+        """
         key = secret_name(name)
         if key in self.values:
             return secret_mark(key)
         value = self._given.get(name, written)
         private = private or name in self._reading.circumstances.secret or looks_private(name, value or "")
-        # The key of a certificate is renewed with that.
+        # A certificate's key must be renewed together with the certificate.
         stays = value is None or (private and not value.startswith("-----BEGIN"))
         if name not in self._given and key in self._held and stays:
             if value and self._held[key] not in (None, value):
-                text = f"{key} stays as it was first set, since a database may have read it: `colla secret set` changes it."
+                text = f"{key} keeps its original value, because a database may have been created with it. Use `colla secret set` to change it."
                 self._reading.warnings[text] = None
             value = self._held[key]
         elif not value or "\0" in value or (self._sparing and not private):
@@ -225,12 +257,15 @@ class Variables:
         return secret_mark(key)
 
     def give(self, name: str, value: str | None) -> str | None:
-        """What stands for a value that is given expressly; with None, for the one that was before."""
+        """Register an explicitly given value as a secret and return its placeholder.
+
+        None reuses the stored value.
+        """
         self._given = self._given | ({} if value is None else {name: value})
         return self.kept(name, None, private=True)
 
     def generate(self, name: str) -> str:
-        """Make up a value; returns its mark."""
+        """Generate a random secret for the variable `name`, and return its placeholder."""
         found = GENERATED.fullmatch(name)
         kind, length = (
             (found[1], int(found[2] or 32))
@@ -247,18 +282,24 @@ class Variables:
         return secret_mark(secret_name(name))
 
     def clear(self, said: str) -> str:
-        """With values for the marks. Raises `Unfit`."""
+        """Return the text with its secret placeholders replaced by their plaintext values.
+
+        Raises:
+            ComposeValueError: This node cannot decrypt one of the secrets.
+        """
 
         def value(mark: re.Match[str]) -> str:
             found = self.values.get(mark[1], mark[0])
             if found is None:
-                raise Unfit(f"this computer cannot read {mark[1]}: give it again, with --env {mark[1]}=…")
+                raise Unfit(f"this node cannot decrypt {mark[1]}; set it again with --env {mark[1]}=…")
             return self._spend(found)
 
         return SECRET_MARK.sub(value, said)
 
     def for_splitting(self, line: str) -> str:
-        """A command in which a variable that stands for several words shows them."""
+        """Inline the harmless values that contain spaces, so that the command line splits into the right
+        words.
+        """
 
         def words(mark: re.Match[str]) -> str:
             value = self.values.get(mark[1]) or ""
@@ -268,7 +309,9 @@ class Variables:
 
 
 def _closing(said: str, at: int) -> int:
-    """Where the brace closes that is open at `at`; the end if nowhere."""
+    """Return the index of the brace that closes the one open at `at`, or the text's length if there
+    is none.
+    """
     depth = 1
     for place in range(at, len(said)):
         depth += {"{": 1, "}": -1}.get(said[place], 0)
@@ -284,7 +327,7 @@ def _random(kind: str, length: int) -> str:
         return base64.b64encode(secrets.token_bytes(length)).decode()
     if kind.endswith("USER"):
         return "".join(secrets.choice(string.ascii_lowercase) for _ in range(16))
-    # One of each sort, as some programs demand; none that means anything in an address or to a shell.
+    # Use one character of each class, as some programs require, and none that is special in a URL or a shell.
     sorts = [
         string.ascii_lowercase,
         string.ascii_uppercase,
@@ -295,7 +338,7 @@ def _random(kind: str, length: int) -> str:
 
 
 def _signed_token(role: str, key: str) -> str:
-    """Of RFC 7519."""
+    """Return a Supabase JSON Web Token (RFC 7519) for `role`, signed with HS256."""
 
     def part(data: bytes) -> bytes:
         return base64.urlsafe_b64encode(data).rstrip(b"=")

@@ -1,8 +1,8 @@
-"""The bounds and intervals by which the mechanisms work together, in one place, with their units in their names.
+"""All limits, intervals and timeouts of the core, with one section per mechanism.
 
-One section a mechanism. The defaults are the product profile; the simulator builds others. Most bounds on what a peer can
-make us hold stand here too. What belongs to one mechanism alone and nobody sets otherwise, such as the lengths in a message's
-format, is a constant of its module.
+Each name ends in its unit. The defaults are the production profile; the simulator builds other profiles. Most
+limits on what a peer can make this node store are also here. A value that only one mechanism uses and that
+nobody overrides, such as a field length in a message format, is a constant in that mechanism's module.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ import msgspec
 
 
 class IterationConfig(msgspec.Struct, frozen=True):
-    """Iterations: every periodic mechanism once in each. The product has none: `length_s` is 0.
+    """Settings for running every periodic mechanism once per fixed-length iteration.
 
-    `aligned`: they follow the wall clock, and each mechanism has its moment after the beginning, in this order. Else
-    each mechanism of each node has a moment by lot. See `core/contract/time.py`.
+    Production does not use iterations: `length_s` is 0. If `aligned` is true, iterations follow the wall
+    clock and each mechanism runs at its `..._at_s` offset from the start of the iteration. Otherwise each
+    mechanism on each node gets a random offset. See `core/contract/time.py`.
     """
 
     length_s: float = 0.0
@@ -30,7 +31,7 @@ class IterationConfig(msgspec.Struct, frozen=True):
         return self.length_s > 0.0
 
     def __post_init__(self) -> None:
-        """Raises `ValueError` for a moment that no iteration has."""
+        """Raise `ValueError` if the length is negative or an aligned offset lies outside the iteration."""
         early, late = (self.presence_at_s, self.sessions_at_s), (self.orphans_at_s, self.access_at_s)
         moments = (*early, self.supervision_at_s, *late)
         if self.length_s < 0.0:
@@ -40,79 +41,109 @@ class IterationConfig(msgspec.Struct, frozen=True):
 
 
 class RecordConfig(msgspec.Struct, frozen=True):
-    """Records, sessions and multicast."""
+    """Settings for records, anti-entropy sessions and multicast."""
 
     body_bytes_max: int = 48 * 1024
     seen_entries_max: int = 64
     ahead_numbers_max: int = 4096
     delta_bytes_max: int = 96 * 1024
     delta_records_max: int = 128
-    """Verifying 128 signatures takes about 15 ms, during which the loop does nothing else."""
+    """The most records in one message. Verifying 128 signatures blocks the event loop for about 15 ms."""
     sessions_open_max: int = 64
     session_timeout_s: float = 5.0
     session_interval_s: float = 10.0
     sessions_per_interval: int = 1
     session_at_contact: bool = True
-    """A session at once with whoever is met or comes back; else the next periodic one is with them."""
+    """Whether to start a session as soon as a peer connects or returns.
+
+    Otherwise the next periodic session uses that peer.
+    """
     pass_on_learned: bool = False
-    """What a session brought is multicast to those who were here before, and lack it as well. Where whoever comes back
-    meets everybody at once, that would only cost."""
+    """Whether to multicast records learned in a session to the nodes that were already online and lack them
+    too. This is pure overhead if a returning node syncs with every peer at once.
+    """
     first_session_wait_s: float = 5.0
     multicast_direct_max: int = 64
     multicast_batch_records_max: int = 64
     copies_wanted: int = 2
-    """A write is answered when so many nodes hold it; `copies_asked` others are asked."""
+    """A write is acknowledged when this many nodes store it. The author asks `copies_asked` other nodes."""
     copies_asked: int = 3
     copies_timeout_s: float = 2.0
-    """From when it is on the author's disk, or somebody said last that it waits for a disk there."""
+    """How long a write waits for copies, in seconds, from when it is on the author's disk or a peer last
+    reported that it is waiting for its own disk.
+    """
     slow_disk_s: float = 30.0
-    """So long after it was asked for, a write waits for no other node's disk any more."""
+    """The total time, in seconds from the request, after which a write stops waiting for slow disks on other
+    nodes.
+    """
     writes_pending_max: int = 1024
     session_messages_max: int = 20_000
-    """A session of a million records needs about 8,000 questions; no peer can keep one going for ever."""
+    """The most messages in one session, so that no peer can keep it open forever.
+
+    Syncing a million records takes about 8,000 queries.
+    """
     segments_asked_max: int = 256
     inventory_entries_max: int = 2048
     summary_logs_max: int = 4096
-    """Frontiers in one message; of more logs a random stretch is told, so that all get their turn."""
+    """The most log frontiers in one message.
+
+    With more logs, a random range is sent, so that every log is eventually covered.
+    """
     logs_per_node_max: int = 16
-    """Logs of one node in one topic: one, and one more for each time that an old disk came back."""
+    """The most logs of one node in one topic.
+
+    A node has one log, plus one for each time it was restored from an old disk.
+    """
     unknown_authors_bytes_max: int = 4 * 1024 * 1024
-    """Records whose author no membership record names (yet), all together."""
+    """The total size, in bytes, of stored records whose author is not yet named by any membership record."""
 
 
 class QuotaConfig(msgspec.Struct, frozen=True):
-    """What others keep of one log of a member's computer (decision 0021); it may have `logs_per_node_max` in a topic."""
+    """Limits on how much other nodes store of one log written by a member's node (decision 0021).
+
+    A node may have `logs_per_node_max` logs in each topic.
+    """
 
     membership_records: int = 8192
     services: int = 4096
-    """Services and secrets in one log of the catalogue, the eliminated ones included; also of one computer."""
+    """The most services and secrets, including removed ones, in one catalog log, and also per node."""
     names: int = 16_384
-    """Named objects in one log, the removed ones included; also of one computer, and apart from these of each service."""
+    """The most named objects, including removed ones, in one log and per node.
+
+    Each service has a separate quota of the same size.
+    """
     passes: int = 1024
-    """Passes that one computer gives or revokes, the ended ones included."""
+    """The most access tokens that one node may issue or revoke, including expired ones."""
     service_keys: int = 1024
-    """Room beside the names of a service in one log, for its keys and closed frontiers."""
+    """Extra records in one log, beyond a service's object names, for its keys and closed frontiers."""
     programs_bytes: int = 16 * 1024 * 1024
-    """Records that one member's computers write for the programs of one member."""
+    """The total size, in bytes, of the records that one member's nodes write for one member's programs."""
     programs_pause_s: float = 0.1
-    """At most so long, times the computers that are here, each waits before it passes keys of services on."""
+    """The longest random delay, in seconds per online node, before a node distributes the keys of
+    services.
+    """
     taken_over_at_once: int = 256
-    """Names of a computer that was taken out which a service's owner says again in one step."""
+    """How many object names of a removed node the service's owner republishes in one step."""
     subject_records: int = 16
-    """Of one service or one name: eight keys, and as much again where a disk came back."""
+    """The most records about one service or object name: eight keys, doubled to allow for a restored disk."""
     member_bytes: int = 128 * 1024 * 1024
-    """Of all computers of one member together, in all topics; and as much again for what programs write there."""
+    """The total size, in bytes, of the records of all of one member's nodes in all topics.
+
+    What programs write on those nodes has a separate quota of the same size.
+    """
     newcomer_s: float = 30 * 24 * 3600.0
-    """So long what a new member takes counts to who invited it."""
+    """How long, in seconds, a new member's resource use counts against the member who invited them."""
     arrival_doubt_s: float = 3600.0
-    """Who is first heard of so much later than it is said to have come is new from then on."""
+    """A member first seen more than this many seconds after their claimed join time counts as new from when
+    they were first seen.
+    """
     receipts_body_bytes: int = 8 * 1024
     events_body_bytes: int = 24 * 1024
     group_events_body_bytes: int = 24 * 1024
 
 
 class MembershipConfig(msgspec.Struct, frozen=True):
-    """Greeting, proof and tickets."""
+    """Settings for the handshake, membership proofs and join tokens."""
 
     proof_bytes_max: int = 256 * 1024
     proof_page_bytes_max: int = 48 * 1024
@@ -129,80 +160,109 @@ class MembershipConfig(msgspec.Struct, frozen=True):
     join_timeout_s: float = 10.0
     join_repeat_s: float = 2.0
     referred_addresses_max: int = 12
-    """In one attempt a joiner dials so many addresses that are not in its ticket, on the word of those who refuse it."""
+    """The most addresses that a joining node dials in one attempt because a refusing node suggested them,
+    beyond those in its join token.
+    """
     ticket_expiry_max_s: float = 366 * 24 * 3600.0
     members_max: int = 10_000
     computers_per_member_max: int = 64
-    """Of more than the eldest of these only so much is kept as of authors that nobody knows."""
+    """Only this many of a member's oldest nodes get full quotas.
+
+    Any further nodes are limited like unknown authors.
+    """
 
 
 class PresenceConfig(msgspec.Struct, frozen=True):
-    """Heartbeats, suspicion and reconnecting.
+    """Settings for heartbeats, failure detection and reconnecting.
 
-    How long a silent computer keeps its services, counted from when it was last heard: after `spare_after_s` (supervision)
-    requests go elsewhere and a spare may start; after `heard_master_s` (election) others begin to take over what it masters; after
-    `silence_s` it is suspected, if its other watchers do not hear it either; `refutation_s` later it is absent, and its replicas
-    are replaced.
+    The timeline for a silent node, counted from the last contact: after `SupervisionConfig.spare_after_s`,
+    requests go elsewhere and a spare replica may start. After `ElectionConfig.master_timeout_s`, other
+    dispatchers begin to take over the services that it masters. After `silence_s`, it is suspected if its
+    other watchers cannot reach it either. Another `refutation_s` later it is declared offline, and its
+    replicas are replaced.
     """
 
     watchers: int = 4
-    """So many nodes watch each node."""
+    """How many nodes monitor each node."""
     heartbeats: bool = True
-    """Without them, whom this node watches is asked once per interval, and only an unanswered question is silence."""
+    """Whether nodes send heartbeats.
+
+    If not, each watched node is probed once per interval, and only an unanswered probe counts as silence.
+    """
     heartbeat_interval_s: float = 1.0
     nonce_interval_s: float = 0.5
-    """A node proves once in such a time that it hears another (`echoes`)."""
+    """How often, in seconds, a node proves to a peer that it receives the peer's messages (see
+    `core/presence/liveness_proof.py`).
+    """
     echo_s: float = 3.0
-    """Who has not proved for so long that it hears this node does not count as master, and is not obeyed."""
+    """A node that has not proved for this many seconds that it receives this node's messages does not count
+    as a master, and its orders are ignored.
+    """
     late_after_s: float = 1.2
-    """Who was not heard for so long is probed; nobody else is told yet."""
+    """A node that has been silent for this many seconds is probed. No other node is informed yet."""
     probe_interval_s: float = 0.2
     silence_s: float = 3.2
-    """Who was not heard for so long is silent: its watchers ask each other, and suspect it when they agree."""
+    """After this many seconds of silence, a node's watchers query each other, and suspect the node if they
+    agree.
+    """
     silent_watchers: int = 3
-    """So many watchers must agree, or all if there are fewer."""
+    """How many watchers must agree that a node is silent. If there are fewer watchers, all must agree."""
     refutation_s: float = 0.6
-    """Who is suspected may refute it for so long; then it is absent."""
+    """How long, in seconds, a suspected node has to refute the suspicion before it is declared offline."""
     loop_late_s: float = 0.5
-    """A timer that rings later than this shows that this node was not listening: nobody's silence so far counts."""
+    """A timer that fires more than this many seconds late shows that this node was stalled, so the silence
+    measured so far is discarded.
+    """
     news_repeats: int = 3
     news_repeat_s: float = 0.3
     news_pending_max: int = 512
     news_batch_s: float = 0.1
     news_items_max: int = 64
-    """Items in one message; 64 signatures take about 8 ms to verify."""
+    """The most presence updates in one message. Verifying 64 signatures takes about 8 ms."""
     news_spread_max: int = 64
-    """Peers that are told by whoever has the news first; `forward_links_max`: by whoever passes it on."""
+    """How many peers the first node with an update sends it to.
+
+    A node that forwards the update uses `forward_links_max`.
+    """
     forward_links_max: int = 12
     ask_interval_s: float = 0.4
-    """Between questions to the other watchers of a silent node."""
+    """The interval, in seconds, between queries to the other watchers of a silent node."""
     answer_wait_s: float = 1.0
-    """A watcher that does not answer for so long counts as silent too."""
+    """A watcher that does not respond within this many seconds also counts as silent."""
     vote_s: float = 2.0
-    """What a watcher said of a silent node counts for so long."""
+    """How long, in seconds, a watcher's report about a silent node stays valid."""
     confirm_s: float = 3.0
-    """As `refutation_s`, for an absence that is only heard of."""
+    """Like `refutation_s`, for a failure that this node only learned of from other nodes."""
     lapse_s: float = 5.0
-    """A suspicion that became no absence for so long is forgotten."""
+    """A suspicion is dropped if the node has not been declared offline after this many seconds."""
     doubt_s: float = 10.0
-    """A watcher that did not answer is watched for so long by whoever asked it."""
+    """How long, in seconds, a node monitors a watcher that did not respond to its query."""
     quiet_s: float = 30.0
-    """Who suspected a node wrongly, and still does not hear it, says no more of it for so long."""
+    """How long, in seconds, a node stops reporting a peer that it suspected wrongly and still cannot
+    reach.
+    """
     clock_interval_s: float = 600.0
     clock_wrong_s: float = 120.0
-    """People are told of neighbours' clocks that differ by more; they are compared every `clock_interval_s`."""
+    """Users are warned if a neighbor's clock differs by more than this many seconds.
+
+    Clocks are compared every `clock_interval_s`.
+    """
     twin_returns: int = 6
     twin_quiet_s: float = 300.0
-    """A key runs twice when its lives took turns `twin_returns` times, never so long apart."""
+    """A node key counts as running twice when two instances alternate `duplicate_node_flips` times, each
+    within this many seconds of the last.
+    """
     table_interval_s: float = 30.0
-    """Between comparisons of the whole table of who is here with anybody."""
+    """The interval, in seconds, between comparisons of the whole presence table with another node."""
     table_again_s: float = 2.0
     table_agains_max: int = 5
     table_index_max: int = 512
     fresh_s: float = 10.0
-    """A node that started less than this ago passes on nothing from others' tables: it is news only to itself."""
+    """For this many seconds after it starts, a node does not forward entries from other nodes' tables,
+    because they are new only to itself.
+    """
     link_grace_s: float = 1.0
-    """The silence of a node that is newly watched counts from so much later while there is no link to it."""
+    """Extra seconds before silence counts for a newly watched node to which there is no link yet."""
     link_retry_s: float = 3.0
     absences_kept_max: int = 16
     dial_interval_s: float = 10.0
@@ -217,86 +277,130 @@ class PresenceConfig(msgspec.Struct, frozen=True):
 
 
 class ElectionConfig(msgspec.Struct, frozen=True):
-    """Ballots, hashing and contention."""
+    """Settings for electing the master of a service: ballots, hashing and contention."""
 
     secondaries: int = 2
-    """Dispatchers that know what a master knows, and follow it first."""
+    """How many secondaries each master has.
+
+    They mirror the master's state and are first in line to succeed it.
+    """
     rank_wait_s: float = 1.0
-    """Each candidate lets the one before it have so long to claim."""
+    """How long, in seconds, each candidate waits for the candidate ranked before it to claim the service."""
     witness_s: float = 0.3
-    """Whoever wants to claim waits so long for others to say that they hear the master."""
+    """How long, in seconds, a candidate waits for other nodes to report that the master is still alive."""
     heard_master_s: float = 2.0
-    """A master that was not heard for so long is silent: others begin to take its place."""
+    """After this many seconds without contact, a master counts as silent and other dispatchers begin to
+    replace it.
+    """
     echo_silence_s: float = 3.0
-    """A master that has echoed nothing for so long counts as silent; no less than presence's `echo_s`, after which nothing it says counts."""
+    """A master that has echoed no nonce for this many seconds counts as silent.
+
+    It must be at least `PresenceConfig.echo_s`, after which the master's messages are ignored.
+    """
     start_wait_s: float = 2.0
-    """A node that just started first listens: it knows neither who is here nor who masters what."""
+    """How long, in seconds, a node only listens after it starts, because it does not yet know the online
+    nodes or the masters.
+    """
     settled_s: float = 60.0
-    """Who has been here for so long is preferred as master; each absence within `absences_within_s` doubles it."""
+    """A node that has been online for this many seconds is preferred as master.
+
+    Each outage within `absences_within_s` doubles the time.
+    """
     settled_max_s: float = 3600.0
     absences_within_s: float = 3600.0
     handover_interval_s: float = 5.0
-    """Between attempts to hand a service to the dispatcher that should master it."""
+    """The interval, in seconds, between attempts to hand a service over to its preferred master."""
     reclaim_interval_s: float = 5.0
-    """Of two masters the better one claims anew, but only once in such a time."""
+    """When two masters meet, the better one claims a higher ballot, but at most once in this many seconds."""
     contention_wait_max_s: float = 0.6
     contention_hold_s: float = 0.6
-    """Who gave way to another candidate waits so much longer than that one for its claim."""
+    """A candidate that yielded to another waits this many seconds longer than that candidate's own delay for
+    its claim.
+    """
     contention_orphan_wait_s: float = 4.0
-    """Who is no secondary tries only after so long."""
+    """A dispatcher that is not a secondary tries to become master only after this many seconds."""
     mastership_interval_s: float = 2.0
-    """Masters tell executors and secondaries of their services so often."""
+    """The interval, in seconds, at which masters send their list of services to executors and secondaries."""
     claim_stale_s: float = 6.0
-    """A node that is heard but has not claimed a service for so long does not master it any more."""
+    """A reachable node that has not claimed a service for this many seconds no longer counts as its
+    master.
+    """
     hearsay_s: float = 6.0
-    """A master of whom only others speak is believed in for so long, then asked for."""
+    """How long, in seconds, a master known only from other nodes' reports is trusted before it is asked to
+    confirm.
+    """
     gossip_interval_s: float = 5.0
-    """Between comparisons of who masters what with random dispatchers."""
+    """The interval, in seconds, between comparisons of the known masters with a random dispatcher."""
     on_events: bool = True
-    """Absences are acted upon at once; else when the mastership interval is over, with everything else."""
+    """Whether to react at once when a node goes offline.
+
+    Otherwise the dispatcher reacts at the end of the mastership interval.
+    """
     reactivate_interval_s: float = 30.0
-    """A computer activates a service anew because of an excessive term no more often than this."""
+    """The minimum interval, in seconds, at which a node reactivates a service because of an excessive ballot
+    term.
+    """
     activators_told_max: int = 3
-    """Of the computers that may activate a service, so many are told of an excessive term at a time."""
+    """How many of the nodes that may activate a service are notified of an excessive ballot term at a
+    time.
+    """
     witnesses_max: int = 16
     entries_per_message_max: int = 512
 
 
 class SupervisionConfig(msgspec.Struct, frozen=True):
-    """Inventory, placement, spares, trimming and running."""
+    """Settings for placing, starting, replacing and stopping replicas."""
 
     inventory_s: float = 2.0
-    """A new master waits so long for executors to say what they run, before it starts anything."""
+    """How long, in seconds, a new master waits for executors to report their replicas before it
+    starts any.
+    """
     check_interval_s: float = 2.0
     check_soonest_s: float = 0.05
     offer_timeout_s: float = 1.0
     capacity_refresh_s: float = 3.0
-    """While replicas are missing, executors are asked for their free places so often."""
+    """The interval, in seconds, at which executors are asked for their free capacity while replicas are
+    missing.
+    """
     no_answer_retry_s: float = 3.0
-    """An executor that did not answer an offer gets none for so long."""
+    """An executor that did not respond to an offer gets no other offer for this many seconds."""
     order_retry_s: float = 2.0
-    """A stop order without effect is repeated after this and the draining."""
+    """A stop order that had no effect is repeated after this many seconds plus `drain_s`."""
     launch_timeout_s: float = 60.0
-    """A replica that starts for longer is replaced; `preparing_timeout_s`: while its files are fetched."""
+    """A replica that takes longer than this many seconds to start is replaced.
+
+    `preparing_timeout_s` applies while its files are fetched.
+    """
     preparing_timeout_s: float = 900.0
     unhealthy_patience_s: float = 10.0
     spare_after_s: float = 2.0
-    """A replica whose node was not heard for so long gets no new requests, and a spare may start in its stead."""
+    """After this many seconds without contact with its node, a replica gets no new requests, and a spare may
+    start in its place.
+    """
     spares_share: float = 0.1
-    """Spares at once, as a share of the replicas that a node masters; all of one silent node are allowed."""
+    """The most spares at a time, as a fraction of the replicas that a node masters.
+
+    Spares for all replicas of one silent node are always allowed.
+    """
     suspects_share_max: float = 0.34
-    """No spares while a larger share of the neighbours is late: then the fault is likely here."""
+    """No spares start while more than this fraction of the neighbors is late, because the fault is then
+    probably local.
+    """
     trim_after_s: float = 30.0
-    """Replicas beyond the wanted number are stopped when there were too many for so long."""
+    """Surplus replicas are stopped after the surplus has lasted this many seconds."""
     drain_s: float = 1.0
-    """A replica that is to stop gets no new requests for so long before."""
+    """How long, in seconds, a replica gets no new requests before it is stopped."""
     starts_at_once: int = 2
     start_slot_s: float = 15.0
-    """A replica that is started but not ready yet keeps others from starting no longer than this."""
+    """The longest time, in seconds, that a started replica that is not ready keeps other replicas from
+    starting.
+    """
     best_choices: int = 3
-    """A replica goes to one of so many best executors, by lot, lest all masters choose the same."""
+    """A replica goes to a random one of this many best executors, so that masters do not all choose the same
+    executor.
+    """
     held_offer_s: float = 0.5
-    """An executor keeps an offer for so long whose version its catalogue does not know yet."""
+    """How long, in seconds, an executor holds an offer for a version that its catalog does not know yet."""
     held_offers_max: int = 64
     backoff_first_s: float = 1.0
     backoff_max_s: float = 60.0
@@ -306,40 +410,47 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     stop_retries_max: int = 5
     stop_retry_s: float = 2.0
     survey_interval_s: float = 60.0
-    """Between comparisons of what runs here with what the environments say."""
+    """The interval, in seconds, between comparisons of the replica table with what the environments actually
+    run.
+    """
     survey_retry_s: float = 2.0
     orphans_interval_s: float = 3.0
     orphan_after_s: float = 6.0
-    """A replica that no master has claimed for so long is told to all dispatchers."""
+    """A replica that no master has claimed for this many seconds is reported to all dispatchers."""
     services_max: int = 2048
-    """Also keeps the longest list of mastered services below a frame."""
+    """The most active services. It also keeps the longest list of mastered services within one frame."""
     services_per_inventory_max: int = 64
     holders_max: int = 8
-    """Nodes named to an executor from which it can fetch the object."""
+    """How many nodes an executor is given as sources for a service's object."""
     history_max: int = 20
     why_lines_max: int = 64
     detail_chars_max: int = 200
     preseed_interval_s: float = 10.0
-    """While all is well, the likeliest next executor gets the object ahead, one in such a time."""
+    """The interval, in seconds, at which a healthy service's object is prefetched to the most likely next
+    executor.
+    """
 
 
 class CopiesConfig(msgspec.Struct, frozen=True):
-    """Copies of objects on repository agents."""
+    """Settings for the copies of objects on repository agents."""
 
     copies: int = 3
     check_interval_s: float = 60.0
     remake_after_s: float = 3600.0
-    """A copy that is missing for so long is remade; at once where fewer than `urgent_copies` are left."""
+    """A missing copy is replaced after this many seconds, or at once if fewer than `urgent_copies` remain."""
     query_timeout_s: float = 2.0
     put_timeout_s: float = 30.0
-    """A node that was asked to hold a copy and says nothing for so long is given up."""
+    """A node that was asked to store a copy is given up after this many seconds of silence."""
     progress_interval_s: float = 2.0
     ask_again_s: float = 5.0
-    """Who says nothing for so long is asked again: more than `progress_interval_s`, in which whoever is about it says so."""
+    """A silent node is asked again after this many seconds.
+
+    It must exceed `progress_interval_s`, at which a working node reports progress.
+    """
     fetches_at_once: int = 2
     objects_per_query_max: int = 256
     objects_counted_max: int = 4096
-    """Objects counted at a time; of more, the next ones at the next check."""
+    """How many objects have their copies counted in one check. The rest are counted in later checks."""
     check_soon_s: float = 1.0
     extra_asked: int = 2
     urgent_copies: int = 2
@@ -347,26 +458,31 @@ class CopiesConfig(msgspec.Struct, frozen=True):
     place_patience_s: float = 5.0
     remakes_at_once: int = 8
     remake_bytes_s: float = 2_000_000.0
-    """What a node lets others fetch for copies that are not urgent, on average."""
+    """The average rate, in bytes per second, at which a node serves copies that are not urgent."""
     remake_burst_bytes: float = 64_000_000.0
     surplus_kept_s: float = 3600.0
-    """A copy on a node that need not hold one goes when the others have been enough for so long."""
+    """A surplus copy is deleted after there have been enough other copies for this many seconds."""
     healers_asked_max: int = 16
     lost_after_start_s: float = 10.0
-    """No object is called lost sooner after a start while computers are away: they may not have been met yet."""
+    """For this many seconds after a start, no object is reported lost while nodes are offline, because they
+    may not have been contacted yet.
+    """
     counts_open_max: int = 64
     counted_per_request_max: int = 4096
 
 
 class MessagingConfig(msgspec.Struct, frozen=True):
-    """Messages between members and their receipts."""
+    """Settings for messages between members and their receipts."""
 
     text_bytes_max: int = 28 * 1024
-    """With all wrapped keys and recipients it fits one record."""
+    """The largest message text, in bytes.
+
+    It fits in one record together with all wrapped keys and recipients.
+    """
     recipients_named_max: int = 64
     keys_per_letter_max: int = 128
     computers_max: int = 512
-    """Computers of all recipients together; wrapping a key takes about 0.1 ms each."""
+    """The most nodes of all recipients together. Wrapping the key takes about 0.1 ms per node."""
     letters_kept: int = 256
     letters_bytes: int = 1024 * 1024
     receipts_kept: int = 128
@@ -377,10 +493,10 @@ class MessagingConfig(msgspec.Struct, frozen=True):
 
 
 class HappeningsConfig(msgspec.Struct, frozen=True):
-    """Events of the group and of applications."""
+    """Settings for group events and application events."""
 
     group_told: bool = True
-    """Whether what happens to members and services becomes an event of the group."""
+    """Whether changes to members and services are published as group events."""
     data_bytes_max: int = 16 * 1024
     topic_chars_max: int = 64
     text_chars_max: int = 300
@@ -390,11 +506,15 @@ class HappeningsConfig(msgspec.Struct, frozen=True):
     group_bytes: int = 64 * 1024
     told_at_once_max: int = 4
     told_again_s: float = 60.0
-    """Of one kind about one service so many at once, then one in such a time: what flaps fills nobody's history."""
+    """After a burst of `publish_burst_max` events of one kind about one service, only one is published in
+    this many seconds, so that a flapping service cannot flood the history.
+    """
     told_about_max: int = 1024
     told_pending_max: int = 64
     traces_kept: int = 1000
-    """A computer keeps so many of the commands that ran on it, and as many of the keys that it gave, beyond the group's events."""
+    """How many executed commands, and how many key transfers, a node keeps in its own audit log, in addition
+    to the group events.
+    """
     trace_chars_max: int = 1000
     subscribers_max: int = 256
     found_max: int = 256
@@ -404,93 +524,142 @@ class HappeningsConfig(msgspec.Struct, frozen=True):
 
 
 class AccessConfig(msgspec.Struct, frozen=True):
-    """Locations that a user agent keeps."""
+    """Settings for the replica locations that a user agent caches."""
 
     location_ttl_s: float = 10.0
-    """A master tells a user agent of changes for so long after it asked."""
+    """How long, in seconds after a query, a master keeps pushing location changes to the user agent."""
     refresh_interval_s: float = 3.0
     locate_timeout_s: float = 1.0
     full_disks_asked_max: int = 8
-    """Where no master knows a replica, so many computers with full disks are asked whether one runs on there."""
+    """If no master knows of a replica, this many nodes with full disks are asked whether they still
+    run one.
+    """
     subscribers_max: int = 1024
     interest_s: float = 120.0
-    """Locations are kept fresh for so long after somebody wanted them."""
+    """How long, in seconds after their last use, a service's locations are kept fresh."""
     services_watched_max: int = 1024
     failed_refresh_s: float = 0.3
     ask_again_s: float = 0.15
     tell_changes: bool = True
-    """Masters tell subscribed user agents at once what changed; else these find out when they ask again."""
+    """Whether masters push location changes to subscribed user agents.
+
+    Otherwise user agents see changes at their next query.
+    """
 
 
 class SecretsConfig(msgspec.Struct, frozen=True):
-    """Secrets of services."""
+    """Settings for the secrets of services."""
 
     value_bytes_max: int = 32 * 1024
-    """With its wrapped keys it fits one record."""
+    """The largest secret value, in bytes. It fits in one record together with its wrapped keys."""
     service_bytes_max: int = 56 * 1024
-    """All of one service: with command and configuration they fit what environments take."""
+    """The total size, in bytes, of one service's secrets.
+
+    With the command and configuration, they fit in a request to an environment.
+    """
     ask_again_s: float = 1.0
     wait_s: float = 20.0
-    """A replica waits for the keys of its secrets for so long; then another executor, or a later attempt, has its turn."""
+    """How long, in seconds, a replica waits for the keys of its secrets.
+
+    It then fails, and is tried on another executor or later.
+    """
     holders_asked_max: int = 3
-    """Holders that a master sends for each question, others each time."""
+    """How many key holders a master asks for each key request. Each attempt uses different holders."""
     kept_s: float = 600.0
-    """Keys that were given are kept on for so long without a replica: it may come back."""
+    """How long, in seconds, received keys are kept after the last local replica has gone, in case the replica
+    returns.
+    """
 
 
 class KeepingConfig(msgspec.Struct, frozen=True):
-    """The pen and the seats of services that keep data."""
+    """Settings for volumes: primary election, leases and the placement of volume replicas."""
 
     beat_s: float = 1.0
-    """Between the holder's beats; `idle_beat_s` while no program runs."""
+    """The interval, in seconds, at which the primary renews its lease.
+
+    `idle_renew_interval_s` applies while no program runs.
+    """
     idle_beat_s: float = 2.0
     lease_s: float = 3.0
-    """The holder answers for so long after it sent a beat that enough seats echoed."""
+    """How long, in seconds, the primary may serve after it sent a lease renewal that a quorum
+    acknowledged.
+    """
     bound_s: float = 3.2
-    """A seat promises nobody else for so long after it heard a beat, and for `start_bound_s` after its own start."""
+    """How long, in seconds after a lease renewal, a voter refuses promises to other nodes.
+
+    `start_bound_s` applies after the voter's own start.
+    """
     start_bound_s: float = 3.5
     ask_s: float = 0.25
-    """Between questions for the pen; for so long, too, answers are awaited that are not needed."""
+    """The interval, in seconds, between a candidate's `Prepare` messages, and also how long it waits for
+    responses that it does not need.
+    """
     courtesy_s: float = 1.0
-    """A seat tells others to wait for so long after it was asked for its promise."""
+    """How long, in seconds after a request for its promise, a voter tells other candidates to wait."""
     give_up_s: float = 10.0
-    """Who has had no lease for so long stops its program; who has asked in vain for so long lets another try."""
+    """After this many seconds, a primary without a lease stops its program, and an unsuccessful candidate
+    lets another node try.
+    """
     gather_s: float = 60.0
-    """With `available` writes, seats that have just started wait so long for one that may have newer data."""
+    """With `available` consistency, how long, in seconds, freshly started volume replicas wait for one that
+    may have newer data.
+    """
     vote_s: float = 10.0
-    """A seat that is silent for so long loses its vote."""
+    """A volume replica that is silent for this many seconds loses its vote."""
     quick_copy_bytes: int = 64 * 2**20
-    """What a home's line uploads in a minute. With more data a seat that is away is replaced only after `replace_s`."""
+    """What a home connection uploads in a minute, in bytes.
+
+    For a larger volume, an offline volume replica is replaced only after `replace_after_s`.
+    """
     replace_s: float = 600.0
     warm_s: float = 2.0
-    """A seat that lags by more gets no vote yet, and is not waited for unless it is needed."""
+    """A volume replica that lags by more than this many seconds is not promoted to voter, and writes wait for
+    it only if the quorum needs it.
+    """
     linger_s: float = 0.05
-    """The door stays open for so long after the last cut was confirmed, for the answers that waited for it."""
+    """How long, in seconds, the output gate stays open after the last segment is confirmed, so that waiting
+    responses can leave.
+    """
     hand_over_s: float = 4.0
-    """A node that stops waits so long for its pens and votes to be taken; its programs get half of it to end."""
+    """How long, in seconds, a stopping node waits for others to take over its primary roles and votes.
+
+    Its programs get half of this time to exit.
+    """
     trouble_s: float = 20.0
-    """A seat whose disk failed is left alone for so long."""
+    """How long, in seconds, a volume replica is not used after a disk failure."""
     note_s: float = 5.0
-    """What beats tell of other seats and of answers is written down at most so often."""
+    """The minimum interval, in seconds, between disk writes of the progress and response counts that lease
+    renewals carry.
+    """
     look_s: float = 3.0
     inquiry_s: float = 0.5
-    """A master waits so long for the seats to say how far they are; a person, `describe_s`."""
+    """How long, in seconds, a master waits for volume replicas to report their positions.
+
+    A user's request waits `describe_timeout_s`.
+    """
     describe_s: float = 2.0
     aside_s: float = 7 * 86400.0
-    """A state that lost, and of whose writes nobody was told, is kept for so long."""
+    """How long, in seconds, a branch is kept if none of its writes were acknowledged to a client."""
     dismissed_s: float = 86400.0
-    """A copy in whose stead others keep the data stays for so long."""
+    """How long, in seconds, a volume replica is kept after other nodes have replaced it."""
     bin_s: float = 30 * 86400.0
-    """Data stay for so long that their service keeps no more, or that this computer may keep no more."""
+    """How long, in seconds, data are kept after the service has dropped its volume or this node may no longer
+    store it.
+    """
     steady_share: float = 0.9
-    """A computer votes if it was on for this share of the last `steady_over_s`, or of the time since it joined."""
+    """A node may vote if it was online for this fraction of the last `stable_window_s`, or of the time since
+    it joined.
+    """
     steady_over_s: float = 7 * 86400.0
     forgiven_s: float = 900.0
-    """So much absence costs no vote: else one restart would, on a computer's first day."""
+    """Downtime, in seconds, that does not count against a node.
+
+    Without it, one restart on a node's first day would cost it its vote.
+    """
 
 
 class Config(msgspec.Struct, frozen=True):
-    """All sections, and what belongs to no mechanism."""
+    """The complete configuration of the core: one section per mechanism, plus general limits."""
 
     iterations: IterationConfig = IterationConfig()
     records: RecordConfig = RecordConfig()
@@ -512,7 +681,7 @@ class Config(msgspec.Struct, frozen=True):
     goodbye_s: float = 0.5
 
     def __post_init__(self) -> None:
-        """Raises `ValueError` for a period that is none, or that contradicts another."""
+        """Raise `ValueError` if an interval is not positive or contradicts another setting."""
         periods = {
             "session_interval_s": self.records.session_interval_s,
             "heartbeat_interval_s": self.presence.heartbeat_interval_s,

@@ -1,9 +1,9 @@
-"""What travels between nodes and what wakes them: the base of all messages and timers, and messages as bytes.
+"""The base classes of all peer messages and timers, and the wire encoding of messages.
 
-A frame is an envelope of four bytes (`Proof`) and one message.
-
-Each room has its own messages and timers beside what uses them; on the wire all messages are one tagged union. They are arrays
-with a leading tag there, so that fields with defaults can be appended by a later version and are ignored by an earlier one.
+A frame is a four-byte header (`LivenessProof`) followed by one MessagePack message. Each subsystem defines
+its own messages and timers next to the code that uses them; on the wire, all messages form one tagged union.
+A message is encoded as an array that starts with its tag, so a later version can append fields with defaults,
+which earlier versions ignore.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from colla.model.errors import UNDECODABLE
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Anything that one node says to another. A noun; the tag is the class name unless a shorter one is given."""
+    """The base class of all messages between nodes. The wire tag is the class name unless `tag` is given."""
 
 
 class Timer(msgspec.Struct, frozen=True, tag=True):
-    """Comes back as `TimerDue`; carries what proves it stale (a session number, an epoch, a ballot)."""
+    """The base class of timers, which are delivered in a `TimerDue` event.
+
+    Timers cannot be canceled, so each carries a value (a session number, epoch or ballot) that shows whether
+    it is stale.
+    """
 
 
 class Proof(msgspec.Struct, frozen=True):
-    """That two nodes hear each other: the sender's newest nonce, and the newest that it had from the receiver (0: none)."""
+    """A pair of nonces that proves two-way connectivity between two nodes.
+
+    `nonce` is the sender's latest nonce. `echo` is the latest nonce that the sender got from the receiver, or
+    0 for none.
+    """
 
     nonce: int = 0
     echo: int = 0
@@ -38,13 +46,17 @@ _ENVELOPE = struct.Struct(">HH")
 
 
 class UnknownMessage(ValueError):
-    """A well-formed message of a kind that this version does not know: to be ignored, its sender is newer."""
+    """A well-formed message has a type that this version does not know.
+
+    The sender is newer; ignore the message.
+    """
 
 
 class Codec:
-    """Messages of the types that it was made with to bytes and back. Lengths are checked before memory is taken.
+    """Converts messages of the given types to and from bytes, checking lengths before decoding.
 
-    `decode` and `open` raise `UnknownMessage` for one of an unknown kind, `ValueError` for what is too long or malformed.
+    `decode` and `decode_frame` raise `UnknownMessageError` for an unknown message type, and `ValueError` for
+    input that is too long or malformed.
     """
 
     def __init__(self, types: Sequence[type[Message]], frame_bytes_max: int) -> None:
@@ -57,18 +69,18 @@ class Codec:
         self._kinds = frozenset(str(kind.__struct_config__.tag) for kind in types)
 
     def frame(self, message: Message, proof: Proof) -> bytes:
-        """What goes over a link."""
+        """Return the frame to send over a link. Raises `ValueError` if it exceeds the frame size limit."""
         frame = _ENVELOPE.pack(proof.nonce, proof.echo) + self._encoder.encode(message)
         return self._bounded(frame, message)
 
     def open(self, frame: bytes) -> tuple[Message, Proof]:
-        """What came over a link."""
+        """Decode a frame received over a link into its message and its liveness proof."""
         if len(frame) < _ENVELOPE.size:
             raise ValueError(f"a frame of {len(frame)} bytes has no envelope")
         return self.decode(frame[_ENVELOPE.size :]), Proof(*_ENVELOPE.unpack_from(frame))
 
     def encode(self, message: Message) -> bytes:
-        """A message alone, to be carried within another."""
+        """Encode a message without a frame header, for embedding in another message."""
         return self._bounded(self._encoder.encode(message), message)
 
     def _bounded(self, frame: bytes, message: Message) -> bytes:
@@ -77,6 +89,7 @@ class Codec:
         return frame
 
     def decode(self, frame: bytes) -> Message:
+        """Decode a message that has no frame header. This is the inverse of `encode`."""
         if len(frame) > self._frame_bytes_max:
             raise ValueError(f"a frame of {len(frame)} bytes is too long")
         try:

@@ -1,7 +1,7 @@
-"""What a step asks the world to do, and what a node finds on its disk of what it asked for. Values; the shell performs them.
+"""The effects that a step of the core asks the runtime to perform, and the state that survives a restart.
 
-Every request effect (one with an `id`) ends in exactly one event that carries the same id. `Send`, `WakeAt`,
-`Answer`, `Notify`, `AcceptPeer` and `CloseLink` have no outcome.
+Effects are plain values. Every effect that has an `id` ends in exactly one event with the same id.
+`SendToPeer`, `WakeAt`, `Respond`, `Notify`, `AcceptPeer` and `CloseLink` have no outcome event.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ from colla.model.service import Hidden, SignedSpecification
 
 
 class Effect(msgspec.Struct, frozen=True, tag=True):
-    """Anything that a step asks for."""
+    """The base class of all actions that the core asks the runtime to perform."""
 
 
 class Send(Effect, frozen=True):
-    """Send a message to a node, perhaps this one, which hears it within the same step. It may be lost.
+    """Send a message to a node. Delivery is not guaranteed.
 
-    It leaves only after earlier `Persist` effects are durable, unless `unbarriered` (what rests on no write: presence, look-ups).
-    A `datagram` may overtake and be overtaken. The node itself puts the `proof` on it, last.
+    A message to this node itself is handled within the same step. The message is sent only after all earlier
+    `Persist` effects are durable, unless it is `unbarriered`, which is for messages that depend on no write
+    (presence, lookups). A `datagram` may be reordered. The core fills in `proof` as the last step.
     """
 
     to: NodeId
@@ -37,14 +38,14 @@ class Send(Effect, frozen=True):
 
 
 class WakeAt(Effect, frozen=True):
-    """Give the timer back as `TimerDue` once the boot clock reads `at_s`. Timers are never cancelled."""
+    """Deliver `timer` in a `TimerDue` event when the boot clock reaches `at_s`. Timers cannot be canceled."""
 
     at_s: float
     timer: Timer
 
 
 class StoreRecord(msgspec.Struct, frozen=True, tag=True):
-    """Write: hold this record. `slot` names its place (one per log and key): it replaces what stood there."""
+    """A disk write that stores a record in `slot` (one per log and key), replacing the previous record."""
 
     topic: str
     slot: bytes
@@ -52,21 +53,23 @@ class StoreRecord(msgspec.Struct, frozen=True, tag=True):
 
 
 class DropRecord(msgspec.Struct, frozen=True, tag=True):
-    """Write: the record in this slot is no longer live."""
+    """A disk write that deletes the record in `slot`."""
 
     topic: str
     slot: bytes
 
 
 class StoreCell(msgspec.Struct, frozen=True, tag=True):
-    """Write: a small named value that must be found again (a frontier, a ballot floor, a chosen replica id)."""
+    """A disk write that stores a small, named, node-local value, such as a frontier, a ballot or a replica
+    id.
+    """
 
     name: str
     value: bytes
 
 
 class DropCell(msgspec.Struct, frozen=True, tag=True):
-    """Write: forget a named value."""
+    """A disk write that deletes a named, node-local value."""
 
     name: str
 
@@ -75,18 +78,19 @@ Write = StoreRecord | DropRecord | StoreCell | DropCell
 
 
 class Persist(Effect, frozen=True):
-    """Make the writes durable, all or none, in the order of the effects. Ends in Persisted or PersistFailed."""
+    """Make the writes durable, atomically and in effect order. Ends in `Persisted` or `PersistFailed`."""
 
     id: int
     writes: tuple[Write, ...]
 
 
 class LaunchReplica(Effect, frozen=True):
-    """Prepare and start a replica; idempotent by its id. Ends in ReplicaLaunched or LaunchFailed.
+    """Prepare and start a replica. Idempotent per replica id. Ends in `ReplicaLaunched` or `LaunchFailed`.
 
-    The object's files are on this node's disk already. Readiness, ill health and exit come later, as events
-    without an id. `secrets` go to the program's environment and to no disk. A service that keeps data is launched only after
-    `HoldPen`: its folders are first made equal to this computer's seat.
+    The service's files are already on this node's disk. Readiness, failed health checks and exit are reported
+    later, as events without an id. `secrets` are passed in the program's environment and never written to
+    disk. A service with a volume is launched only after `BecomePrimary`, and its directories are first
+    materialized from the local volume replica.
     """
 
     id: int
@@ -97,9 +101,10 @@ class LaunchReplica(Effect, frozen=True):
 
 
 class StopReplica(Effect, frozen=True):
-    """Stop a replica and delete what it left. Ends in ReplicaStopped or StopFailed; unknown ids are stopped.
+    """Stop a replica and delete its scratch files. Ends in `ReplicaStopped` or `StopFailed`.
 
-    While the pen is held here, the program's last cut is in this computer's seat (`SegmentKept`) before that, or `ReplicaExited`, is told.
+    An unknown replica counts as stopped. While this node is primary, the program's last writes reach the
+    local volume replica (`SegmentStored`) before the outcome or `ReplicaExited` is reported.
     """
 
     id: int
@@ -108,13 +113,16 @@ class StopReplica(Effect, frozen=True):
 
 
 class SurveyReplicas(Effect, frozen=True):
-    """List what the execution environments run. Ends in ReplicasSurveyed or SurveyFailed."""
+    """List the replicas that the execution environments run. Ends in `ReplicasSurveyed` or `SurveyFailed`."""
 
     id: int
 
 
 class FetchObject(Effect, frozen=True):
-    """Bring an object onto this node's disk from any of the holders. Ends in ObjectFetched or FetchFailed."""
+    """Download an object to this node's disk from any of `holders`.
+
+    Ends in `ObjectFetched` or `FetchFailed`.
+    """
 
     id: int
     object: ObjectId
@@ -122,30 +130,36 @@ class FetchObject(Effect, frozen=True):
 
 
 class ForgetObject(Effect, frozen=True):
-    """Remove an object from this node's disk. Ends in ObjectForgotten, or in ObjectKept while it is in use."""
+    """Delete an object from this node's disk. Ends in `ObjectForgotten`, or `ObjectKept` if it is in use."""
 
     id: int
     object: ObjectId
 
 
 class SeatEffect(Effect, frozen=True):
-    """About this computer's seat of a service: its log, warm copy and branches. Only ballots and positions pass the core.
+    """The base class of effects on this node's volume replica of a service: its log, warm cache and branches.
 
-    A seat is *fenced* (as it is when the node starts), *follows* or *writes*. Only its state, position and branches are on its
-    disk; promises are the core's. Those effects that have an id end in SeatStood or SeatFailed, and the core has only one of
-    them under way per service; but a `FenceSeat` may come at any time (the agents have started again, a fetch is of no more use).
+    Only ballots and positions pass through the core, never the data. A volume replica is fenced (the state
+    after a node start), replicating, or primary. Its own storage holds only its state, position and branches;
+    the core stores its promises.
 
-    State and position change together or not at all, also when the power fails in the middle of catching up. A position is
-    told to anybody only when it is synced.
+    Effects with an id end in `VolumeOperationSucceeded` or `VolumeOperationFailed`. The core has at most one
+    of them in flight per service, except that `FenceVolume` may come at any time (after the core restarts, or
+    when a fetch is no longer needed).
+
+    State and position change atomically, even if the power fails while catching up. A position is reported
+    only after it is synced to disk.
     """
 
     service: ServiceId
 
 
 class FenceSeat(SeatEffect, frozen=True):
-    """Stop following, writing, feeding and fetching (that fetch fails), then tell what the seat has: no segment beyond that
-    position was or will be acknowledged. `reader`, unless empty, may fetch the state from now on. Where there is no seat, none
-    is made, and the contents are empty.
+    """Stop all replication, writing and fetching for the local volume replica, then report its contents.
+
+    A fetch in progress fails. No segment beyond the reported position was or will be acknowledged. From now
+    on the node `reader`, unless it is empty, may fetch the state. If there is no volume replica, none is
+    created and the reported contents are empty.
     """
 
     id: int
@@ -153,7 +167,10 @@ class FenceSeat(SeatEffect, frozen=True):
 
 
 class FetchState(SeatEffect, frozen=True):
-    """Make the fenced seat equal to that of `source`, position and all. Fails if that is not at `position`, or falls silent."""
+    """Copy the state and position of the node `source` into the fenced local volume replica.
+
+    Fails if `source` is not at `position` or stops responding.
+    """
 
     id: int
     source: NodeId
@@ -161,10 +178,11 @@ class FetchState(SeatEffect, frozen=True):
 
 
 class FollowPen(SeatEffect, frozen=True):
-    """Take segments of exactly this ballot from its node, and of no other. Ends at once; makes the seat if there is none.
+    """Accept segments of exactly this ballot from its primary, and from no other node.
 
-    The first thing taken brings the seat, from whatever it has, to a position of this ballot in one step: what it had beyond or
-    beside that is gone (the core has put it aside before, if it is worth it).
+    The effect ends at once, and creates the volume replica if there is none. The first transfer moves the
+    volume replica atomically from its current state to a position of this ballot. Any newer or diverging data
+    are discarded; the core has already saved them as a branch if they are worth keeping.
     """
 
     id: int
@@ -172,12 +190,15 @@ class FollowPen(SeatEffect, frozen=True):
 
 
 class HoldPen(SeatEffect, frozen=True):
-    """Write under this ballot: the seat's state, at (any ballot, n), is durably called (`ballot`, n); then it ends. Makes the
-    seat if there is none. From now on what the program commits is logged as n + 1, n + 2, …, each told by `SegmentKept`.
+    """Make the local volume replica the primary for `ballot`, creating it if there is none.
 
-    A program that runs already (the agents were restarted) is followed from now on, beginning with a comparison; the core has
-    stopped it before if anybody else wrote meanwhile. `ancestors` only save comparing: a seat at (b, m) has what this log had
-    at m if one of them is (b, m or more).
+    The state at position (any ballot, n) is durably relabeled (`ballot`, n), and then the effect ends. From
+    then on, the program's commits are logged as segments n + 1, n + 2, and so on, each reported by
+    `SegmentStored`. If the program is already running because the core restarted, change capture resumes with
+    a full comparison; the core has stopped the program first if another node wrote in the meantime.
+
+    `ancestors` only avoids comparisons: a volume replica at (b, m) has the state that this log had at m if an
+    ancestor is (b, m or higher).
     """
 
     id: int
@@ -186,9 +207,12 @@ class HoldPen(SeatEffect, frozen=True):
 
 
 class FeedSeats(SeatEffect, frozen=True):
-    """The other seats that follow `ballot` now, instead of those named before. Bring each up to date and keep it so, trying again
-    for as long as it is named, also when it refuses. Tell `SegmentKept` whenever one acknowledges, also after each (re)connection
-    with nothing to send. No outcome; void unless the seat writes under this ballot.
+    """Replace the set of standbys to which the primary of `ballot` replicates.
+
+    The runtime brings each standby up to date and keeps it so, retrying for as long as it is listed, even if
+    it refuses. It reports `SegmentStored` for every acknowledgment, and also after each (re)connection with
+    nothing to send. The effect has no outcome, and is ignored unless the local volume replica is primary for
+    this ballot.
     """
 
     ballot: PenBallot
@@ -196,16 +220,21 @@ class FeedSeats(SeatEffect, frozen=True):
 
 
 class SetDoor(SeatEffect, frozen=True):
-    """The door of the program is this from now on (before the first: `Door()`). What it calls confirmed may be applied to the
-    warm copy, here and, told along with the segments, by those who are fed. No outcome; never waits for a `Persist`.
+    """Set the state of the program's output gate. The initial state is `GateState()`.
+
+    Segments that the gate marks as confirmed may be applied to the warm cache, both here and on the standbys,
+    which receive the confirmed number with the segments. The effect has no outcome and never waits for a
+    `Persist`.
     """
 
     door: Door
 
 
 class PutAside(SeatEffect, frozen=True):
-    """Keep the fenced seat's state, with all that it logged, as a branch, unless one of that position is there. The seat stays
-    as it is. The branch is deleted at `until_ms` (Unix time; 0: never) without another word of the core.
+    """Save the state of the fenced volume replica, including its whole log, as a branch.
+
+    Nothing happens if a branch at that position exists. The volume replica itself does not change. The
+    runtime deletes the branch on its own at `until_ms` (Unix time in milliseconds; 0 means never).
     """
 
     id: int
@@ -215,14 +244,17 @@ class PutAside(SeatEffect, frozen=True):
 
 
 class DropSeat(SeatEffect, frozen=True):
-    """Delete the fenced seat's log and warm copy, and with `branches` those too."""
+    """Delete the log and warm cache of the fenced volume replica, and its branches if `branches` is true."""
 
     id: int
     branches: bool
 
 
 class Dial(Effect, frozen=True):
-    """Try to open a link at any of the addresses. Ends in Dialled or DialFailed; LinkOpened comes besides."""
+    """Open a link to a node at any of the addresses.
+
+    Ends in `Dialed` or `DialFailed`, besides `LinkOpened`.
+    """
 
     id: int
     node: NodeId
@@ -230,33 +262,36 @@ class Dial(Effect, frozen=True):
 
 
 class AcceptPeer(Effect, frozen=True):
-    """The peer is a member's node: let it open streams, lift the limits of strangers."""
+    """Trust the peer as a member's node: let it open streams, and lift the limits on untrusted peers."""
 
     peer: NodeId
 
 
 class CloseLink(Effect, frozen=True):
-    """Close the link; the reason is shown to the peer."""
+    """Close the link to the peer, and send it the reason."""
 
     peer: NodeId
     reason: str
 
 
 class NoteAddresses(Effect, frozen=True):
-    """Where a node may be reached, for links that `Send` opens by itself."""
+    """Set the addresses to dial when `SendToPeer` has to open a link to the node."""
 
     node: NodeId
     addresses: tuple[str, ...]
 
 
 class KeepLinks(Effect, frozen=True):
-    """The nodes whose links must stay open; others may be closed when idle."""
+    """Keep the links to these nodes open. Other links may be closed when idle."""
 
     nodes: tuple[NodeId, ...]
 
 
 class Answer(Effect, frozen=True):
-    """The outcome of a request from the API: a result, or a `Refusal`. `unbarriered` as in `Send`."""
+    """Respond to the API request `id` with a result or a `RequestRefusal`.
+
+    `unbarriered` has the same meaning as in `SendToPeer`.
+    """
 
     id: int
     result: Any
@@ -264,7 +299,7 @@ class Answer(Effect, frozen=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, tag=True):
-    """Why a request was not carried out; becomes a `CollaError` at the API."""
+    """The reason why an API request was refused. The API raises it as a `CollaError`."""
 
     code: str
     message: str
@@ -272,7 +307,10 @@ class Refusal(msgspec.Struct, frozen=True, tag=True):
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """Something that a person or a log wants to know: `kind` is stable (`replica_ready`, `took_over`, …)."""
+    """A node event for users and logs.
+
+    `kind` is a stable identifier such as `replica_ready` or `took_over`.
+    """
 
     kind: str
     text: str
@@ -281,21 +319,23 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Notify(Effect, frozen=True):
-    """Tell whoever listens on this node: log, event stream of the API, demo."""
+    """Publish a node event to the local subscribers: the log, the API's event stream and the demo."""
 
     notice: Notice
 
 
 class Durable(msgspec.Struct):
-    """What a node finds on its disk when it starts, the only thing that survives a crash: records by (topic, slot), and
-    cells by name. The naive twin of every store: `apply` is their contract.
+    """The state that a node loads from disk at start, which is all that survives a crash.
+
+    It holds records by (topic, slot) and local entries by name. `apply` is the reference model for every
+    store implementation.
     """
 
     records: dict[tuple[str, bytes], SignedRecord] = {}
     cells: dict[str, bytes] = {}
 
     def apply(self, writes: Iterable[Write]) -> None:
-        """Carry out the writes in order."""
+        """Apply the writes in order."""
         for write in writes:
             match write:
                 case StoreRecord(topic=topic, slot=slot, record=record):

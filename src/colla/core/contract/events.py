@@ -1,4 +1,7 @@
-"""What can happen to a node, and what its rooms conclude from it. Past tense; values that transcripts print."""
+"""The events that drive the core, and the internal events that its subsystems pass to each other.
+
+All events are immutable values, named in the past tense, so that traces can print them.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +17,24 @@ from colla.model.record import TOPIC_CATALOGUE
 
 
 class Event(msgspec.Struct, frozen=True, tag=True):
-    """Anything that happens to a node: its only input."""
+    """The base class of all events that the runtime delivers. Events are the core's only input."""
 
 
 class Request(msgspec.Struct, frozen=True, tag=True):
-    """Anything that a member or a program asks of this node. Answered exactly once: with the answer named in its docstring,
-    or with an `effects.Refusal`.
+    """The base class of requests from a member or a program to this node.
+
+    Each request gets exactly one response: the type named in its docstring, or an `effects.RequestRefusal`.
     """
 
     def needs_disk(self) -> bool:
-        """Whether its answer says that something was written down."""
+        """Return whether the request has to write to disk, so that it must be refused when the disk
+        is full.
+        """
         return False
 
 
 class Change(Request, frozen=True):
-    """A request that writes records, of the topic `writes`: it waits until this node may."""
+    """A request that writes records to `topic`. It waits until this node is allowed to write."""
 
     writes: ClassVar[str] = TOPIC_CATALOGUE
 
@@ -37,7 +43,7 @@ class Change(Request, frozen=True):
 
 
 class MessageReceived(Event, frozen=True):
-    """A message arrived over the authenticated link of `peer`."""
+    """A message arrived over the authenticated link to `peer`."""
 
     peer: NodeId
     message: Message
@@ -45,110 +51,119 @@ class MessageReceived(Event, frozen=True):
 
 
 class TimerDue(Event, frozen=True):
-    """A timer asked for by `WakeAt` is due; `late_s` tells by how much the loop was late."""
+    """A timer set with `WakeAt` has fired. `late_s` is the event loop's delay, in seconds."""
 
     timer: Timer
     late_s: float = 0.0
 
 
 class Resumed(Event, frozen=True):
-    """The computer slept, or the process was stopped, for `gap_s`: all soft knowledge is stale."""
+    """The computer slept, or the process was suspended, for `gap_s` seconds, so all soft state is stale."""
 
     gap_s: float
 
 
 class LinkOpened(Event, frozen=True):
-    """A link to `peer` is up; its key is proven, its membership is not. `addresses`: where it is seen."""
+    """A link to `peer` is open at `addresses`. The peer's key is verified, but its membership is not yet."""
 
     peer: NodeId
     addresses: tuple[str, ...]
 
 
 class LinkClosed(Event, frozen=True):
-    """The link to `peer` is gone."""
+    """The link to `peer` was closed."""
 
     peer: NodeId
     reason: str
 
 
 class PeerFound(Event, frozen=True):
-    """LAN discovery, a ticket or the owner (`colla connect`) names a node (or b"" for unknown) at addresses."""
+    """A peer's addresses were learned from LAN discovery, a join token or `colla node connect`.
+
+    `node` is empty if the peer's id is unknown.
+    """
 
     node: NodeId
     addresses: tuple[str, ...]
 
 
 class AddressesChanged(Event, frozen=True):
-    """Where this node can be reached now; `reachable` when anybody gets through there unasked."""
+    """This node's addresses changed. `reachable` is true if peers can connect without NAT traversal."""
 
     addresses: tuple[str, ...]
     reachable: bool = False
 
 
 class DialSlow(Event, frozen=True):
-    """A dial has not got through at once: perhaps a router stands before the node, and it should dial too."""
+    """A dial did not connect at once. The peer may be behind NAT, so it should dial this node too."""
 
     node: NodeId
 
 
 class Outcome(Event, frozen=True):
-    """How the effect with that id ended (or goes on: `FetchProgressed`). Only who asked for it is told."""
+    """The base class of events that report how the effect `id` ended (or progressed: `FetchProgressed`).
+
+    An outcome is delivered to the callback that was registered with the effect's id.
+    """
 
     id: int
 
 
 class Persisted(Outcome, frozen=True):
-    """The writes of that `Persist` are durable."""
+    """The writes of the `Persist` effect are durable."""
 
 
 class PersistFailed(Outcome, frozen=True):
-    """The writes are not on disk; nothing that waited for them left. The shell starts the node anew from disk."""
+    """The writes failed, and all effects behind them were dropped.
+
+    The runtime restarts the core from disk.
+    """
 
     why: str
 
 
 class ReplicaLaunched(Outcome, frozen=True):
-    """The environment started the replica; it is not necessarily ready."""
+    """The environment started the replica. The replica may not be ready yet."""
 
     replica: ReplicaId
 
 
 class LaunchFailed(Outcome, frozen=True):
-    """The environment could not start the replica, or it ended before it was ready."""
+    """The environment could not start the replica, or the replica exited before it was ready."""
 
     replica: ReplicaId
     why: str
 
 
 class ReplicaReady(Event, frozen=True):
-    """The replica's endpoint serves."""
+    """The replica is ready to serve requests."""
 
     replica: ReplicaId
 
 
 class ReplicaUnhealthy(Event, frozen=True):
-    """The replica runs but its health check fails."""
+    """The replica is running, but its health check fails."""
 
     replica: ReplicaId
     why: str
 
 
 class ReplicaWroteUnkept(Event, frozen=True):
-    """Its program seems to keep something in this folder, which ends with the replica."""
+    """The replica's program appears to store data in a directory that is lost when the replica ends."""
 
     replica: ReplicaId
     folder: str
 
 
 class ReplicaExited(Event, frozen=True):
-    """The replica ended without being asked."""
+    """The replica exited without being asked to stop."""
 
     replica: ReplicaId
     why: str
 
 
 class ReplicaStopped(Outcome, frozen=True):
-    """The replica is stopped and its scratch folder is gone."""
+    """The replica has stopped, and its scratch directory is deleted."""
 
     replica: ReplicaId
 
@@ -161,7 +176,7 @@ class StopFailed(Outcome, frozen=True):
 
 
 class SurveyedReplica(msgspec.Struct, frozen=True):
-    """One replica that an environment runs."""
+    """A replica that an execution environment reported as running."""
 
     replica: ReplicaId
     service: ServiceId
@@ -170,24 +185,27 @@ class SurveyedReplica(msgspec.Struct, frozen=True):
 
 
 class ReplicasSurveyed(Outcome, frozen=True):
-    """All that the environments run."""
+    """The execution environments listed all replicas that they run."""
 
     replicas: tuple[SurveyedReplica, ...]
 
 
 class SurveyFailed(Outcome, frozen=True):
-    """The environments could not be asked."""
+    """The execution environments could not be queried."""
 
     why: str
 
 
 class EnvironmentsChanged(Event, frozen=True):
-    """Which kinds of environment are attached and healthy now, and how those that say so isolate what they run."""
+    """The set of attached, healthy execution environments changed.
+
+    `isolation` holds (kind, isolation level) pairs for the environments that report a level.
+    """
 
     kinds: tuple[str, ...]
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
-    """The kinds in which nothing bounds the memory or the processes of a program."""
+    """The kinds of environment that cannot limit a program's memory or number of processes."""
 
 
 class ObjectFetched(Outcome, frozen=True):
@@ -198,7 +216,7 @@ class ObjectFetched(Outcome, frozen=True):
 
 
 class FetchProgressed(Outcome, frozen=True):
-    """A fetch goes on: so many bytes of the object are on this node's disk."""
+    """A download is still in progress, and `done_bytes` bytes of the object are on this node's disk."""
 
     object: ObjectId
     done_bytes: int
@@ -212,51 +230,54 @@ class FetchFailed(Outcome, frozen=True):
 
 
 class ObjectForgotten(Outcome, frozen=True):
-    """The object is gone from this node's disk."""
+    """The object was deleted from this node's disk."""
 
     object: ObjectId
 
 
 class ObjectKept(Outcome, frozen=True):
-    """The object stays on this node's disk for now: something here reads or fetches it."""
+    """The object was not deleted, because it is being read or fetched on this node."""
 
     object: ObjectId
 
 
 class RemnantLeft(Event, frozen=True):
-    """A part of the object is on this node's disk: bringing the whole, for somebody here, broke off."""
+    """A local download was interrupted and left part of the object on this node's disk."""
 
     object: ObjectId
 
 
 class ObjectStored(Event, frozen=True):
-    """A member of this node put an object: it is on this node's disk, durable."""
+    """A local user stored an object, which is now durable on this node's disk."""
 
     object: ObjectId
     size_bytes: int
 
 
 class ObjectDamaged(Event, frozen=True):
-    """A read found the object's bytes corrupt; the bad bytes are put aside."""
+    """A read found the object's data corrupt. The corrupt data were quarantined."""
 
     object: ObjectId
     why: str
 
 
 class SeatStood(Outcome, frozen=True):
-    """What was asked of the seat is done and durable; this is what it has now."""
+    """An operation on the local volume replica is done and durable. `contents` is the resulting state."""
 
     contents: SeatContents
 
 
 class SeatFailed(Outcome, frozen=True):
-    """What was asked of the seat could not be done. It is fenced, and has what it had."""
+    """An operation on the local volume replica failed. The volume replica is fenced and unchanged."""
 
     why: str
 
 
 class SegmentKept(Event, frozen=True):
-    """On the pen's holder: `seat`, which may be this computer's own, has logged and synced everything up to `position`."""
+    """The volume replica on `node` has logged and synced all segments up to `position`.
+
+    Only the primary receives this event. `node` may be the primary itself.
+    """
 
     service: ServiceId
     seat: NodeId
@@ -264,8 +285,10 @@ class SegmentKept(Event, frozen=True):
 
 
 class SeatChanged(Event, frozen=True):
-    """This computer's seat has other contents, whether it writes or follows. For people and for reckoning room: nothing is
-    confirmed by it, and once a second is often enough, if the last change is told.
+    """The contents of the local volume replica changed, as primary or as standby.
+
+    The event serves status output and disk accounting only, and confirms no write. One event per second is
+    enough, provided that the last change is reported.
     """
 
     service: ServiceId
@@ -273,8 +296,10 @@ class SeatChanged(Event, frozen=True):
 
 
 class SeatBroke(Event, frozen=True):
-    """This computer's seat cannot go on following or writing (its disk is full, or fails), and has fenced itself. If what it had
-    is `damaged`, it stands at `NOWHERE` from now on, and does not vote until it has caught up.
+    """The local volume replica fenced itself because its disk is full or failing.
+
+    If its data are `corrupted`, its position is now `NO_POSITION`, and it does not vote until it has caught
+    up.
     """
 
     service: ServiceId
@@ -283,8 +308,10 @@ class SeatBroke(Event, frozen=True):
 
 
 class WriteAnswered(Event, frozen=True):
-    """On the pen's holder: so many answers left that followed a write, made since the program was ready, which no answer had
-    followed yet. Of two states that have parted, the one with more of these stays.
+    """The primary sent `answers` responses to clients that acknowledged new writes.
+
+    A response counts if it is the first after a write made since the program became ready. When two histories
+    diverge, the one with more such responses wins.
     """
 
     service: ServiceId
@@ -292,79 +319,84 @@ class WriteAnswered(Event, frozen=True):
 
 
 class Dialled(Outcome, frozen=True):
-    """The link is up."""
+    """The link to the dialed node is open."""
 
     node: NodeId
 
 
 class DialFailed(Outcome, frozen=True):
-    """Nobody answered at these addresses in time."""
+    """The node did not respond in time at any of the dialed addresses."""
 
     node: NodeId
     why: str
 
 
 class Requested(Event, frozen=True):
-    """The API asks for something; the answer is `Answer(id, …)`, exactly once."""
+    """The API received a request. The core must emit exactly one `Respond` effect with the same `id`."""
 
     id: int
     request: Request
 
 
 class StopRequested(Event, frozen=True):
-    """The node is about to stop: say goodbye."""
+    """The node is about to stop and should notify its peers."""
 
 
 class Conclusion(msgspec.Struct, frozen=True):
-    """What one room of a node found out, and others have to know. Nothing of it leaves the node."""
+    """The base class of events that one subsystem emits for other subsystems. They never leave the node."""
 
 
 class PeerAccepted(Conclusion, frozen=True):
-    """The peer is a member's node and may speak. Comes again when the peer has started anew on the same link."""
+    """The peer was verified as a member's node, so its messages are accepted.
+
+    The event repeats if the peer restarts on the same link. `start` is the peer's start number.
+    """
 
     peer: NodeId
     start: int
 
 
 class Joined(Conclusion, frozen=True):
-    """This node belongs to the group now; `peer` let it in."""
+    """This node has joined the group. `peer` admitted it."""
 
     peer: NodeId
 
 
 class JoinRefused(Conclusion, frozen=True):
-    """The attempt to join is over: `code` is stable, `text` tells a person what to do."""
+    """The attempt to join failed. `code` is a stable error code, and `text` tells the user what to do."""
 
     code: str
     text: str
 
 
 class CarriedHere(Conclusion, frozen=True):
-    """A message of `origin`, so its carrier says, came by multicast."""
+    """A message arrived by multicast. `origin` is only claimed by the forwarding node, not verified."""
 
     origin: NodeId
     message: Message
 
 
 class MembershipChanged(Conclusion, frozen=True):
-    """Who belongs changed, or what members may do."""
+    """The group's members, nodes or roles changed."""
 
 
 class PresenceChanged(Conclusion, frozen=True):
-    """Who is here changed, or what nodes say of themselves."""
+    """Nodes came online, went offline or changed their announcements."""
 
     changes: tuple[PresenceChange, ...]
 
 
 class RecordsMerged(Conclusion, frozen=True):
-    """A session brought news, perhaps old ones: these keys have new live records."""
+    """An anti-entropy session delivered new live records for these keys. The records may be old."""
 
     changes: tuple[RecordChange, ...]
 
 
 class SessionEnded(Conclusion, frozen=True):
-    """The session with `peer` is over. `complete`: both sides got all that the other had when it told.
-    `equal`: the fingerprints over `topics` were equal at the end.
+    """The anti-entropy session with `peer` ended.
+
+    `complete` is true if each side received everything that the other had advertised. `equal` is true if the
+    fingerprints of `topics` matched at the end.
     """
 
     peer: NodeId
@@ -374,32 +406,34 @@ class SessionEnded(Conclusion, frozen=True):
 
 
 class BookOpened(Conclusion, frozen=True):
-    """This node may perhaps write now, because it met somebody, or nobody in time."""
+    """This node may now be allowed to write records, because it synced with a peer or gave up waiting for
+    one.
+    """
 
 
 class RoundBegan(Conclusion, frozen=True):
-    """It is time for what every node does now and then."""
+    """A periodic maintenance round began."""
 
 
 class RecordsChanged(Conclusion, frozen=True):
-    """These keys have other records than before, whoever wrote them."""
+    """The records of these keys changed, through a local write or from another node."""
 
     changes: tuple[RecordChange, ...]
 
 
 class CatalogueChanged(Conclusion, frozen=True):
-    """These services were created, changed or eliminated."""
+    """These services were created, changed or removed."""
 
     services: tuple[ServiceId, ...]
 
 
 class SeatsTold(Conclusion, frozen=True):
-    """The seats of a service have said how they stand."""
+    """A round of status queries to a service's volume replicas has finished."""
 
 
 class NamesChanged(Conclusion, frozen=True):
-    """Paths lead to other objects than before."""
+    """Object names now resolve to different objects."""
 
 
 class ContributionChanged(Conclusion, frozen=True):
-    """The owner of this node decided anew what it gives, or environments came or went."""
+    """The node's owner changed its contribution, or execution environments were attached or detached."""

@@ -1,14 +1,16 @@
-"""Who hears what. A method says it itself, `@hears(Offer)`, and the table of a node (`core/node.py`) is made of nothing else.
+"""Event dispatch. A method declares what it handles with a decorator, such as `@handles(Offer)`.
 
-    what happens                     is heard by the type of   and the method is called with
-    MessageReceived(peer, message)   the message               peer, message, now
-    TimerDue(timer, late_s)          the timer                 timer, late_s, now
-    Requested(id, request)           the request               id, request, now
-    any other event; a conclusion    the event itself          its fields, now
+The dispatch table of a node (`core/node.py`) is built from these declarations alone:
 
-Exactly one method hears each message, timer and request. Events and conclusions are heard by any number of rooms, in the order
-in which the node names them. What a method returns are conclusions (`events.Conclusion`): all who hear them are told before
-the next room hears of what led to them.
+    input                            dispatched by the type of   handler arguments
+    MessageReceived(peer, message)   the message                 peer, message, now
+    TimerDue(timer, late_s)          the timer                   timer, late_s, now
+    RequestReceived(id, request)     the request                 id, request, now
+    any other or internal event      the event itself            its fields, now
+
+Each message, timer and request has exactly one handler. Other events may have any number of handlers, which
+run in the order in which the node lists its subsystems. A handler may return internal events
+(`events.InternalEvent`). These are fully dispatched before the next subsystem sees the original event.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ ALL_HEAR = (Event, Conclusion)
 
 
 def hears(*kinds: type) -> Callable[[Method], Method]:
-    """Mark the method of a room: it hears all of these kinds."""
+    """Return a decorator that registers a subsystem's method as the handler of the given types."""
 
     def mark(method: Method) -> Method:
         vars(method)["hears"] = kinds
@@ -38,12 +40,17 @@ def hears(*kinds: type) -> Callable[[Method], Method]:
 
 @cache
 def _hearing(room: type) -> tuple[str, ...]:
-    """The names of its methods that hear something."""
+    """Return the names of the class's methods that are decorated with `handles`."""
     return tuple(name for name in dir(room) if hasattr(getattr(room, name), "hears"))
 
 
 def table(rooms: Sequence[object]) -> Table:
-    """Which methods of these rooms hear what. Raises `TypeError` when two want what only one may hear, or nobody can."""
+    """Return a map from each message, timer, request and event type to its handlers, in subsystem order.
+
+    Raises:
+        TypeError: A message, timer or request has two handlers, or a handler names a type that cannot be
+            dispatched.
+    """
     found: Table = {}
     for room in rooms:
         of: type = type(room)

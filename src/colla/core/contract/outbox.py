@@ -1,7 +1,7 @@
-"""Effects on their way out: where rooms put them, what holds them back, and how a wake-up is moved.
+"""The outbox that collects effects, the barrier that holds them behind disk writes, and a movable timer.
 
-Invariant: effects leave in the order in which they were put; behind a `Persist` everything waits until it is durable, but
-for sends and answers marked `unbarriered`, doors, and timers.
+Invariant: effects are performed in the order in which they were emitted. Everything after a `Persist` waits
+until that write is durable, except `unbarriered` messages and responses, output gate changes, and timers.
 """
 
 from __future__ import annotations
@@ -17,29 +17,39 @@ from colla.core.contract.time import Instant
 from colla.model.ids import NodeId, ServiceId
 
 START_SHIFT = 40
-"""Ids of request effects carry the node's start number above so many bits: no outcome of an earlier start is taken for one
-of this start."""
+"""Effect ids carry the node's start number above this many bits, so that an outcome from an earlier start
+cannot match an effect of this start.
+"""
 
 Then = Callable[[Outcome, Instant], None]
-"""What to do with the outcome of an effect."""
+"""A callback that receives the outcome of an effect and the current time."""
 
 
 class Outbox:
-    """Collects the effects of one step. One per node, which `step` drains."""
+    """Collects the effects that subsystems emit.
+
+    Each node has one outbox, which is drained after every step.
+    """
 
     def __init__(self, start_number: int, *, disk_full: bool = False) -> None:
         self.start_number = start_number
         self.disk_full = disk_full
-        """Nothing is written in this start: what the node learns stays in memory, and it must promise nothing."""
+        """Whether the node runs read-only until its next start.
+
+        It then keeps new state in memory and must make no promises.
+        """
         self.persists_asked = 0
         self.persists_done = 0
-        """They end in the order in which they were asked for."""
+        """How many `Persist` effects have completed.
+
+        They complete in the order in which they were requested.
+        """
         self._counter = 0
         self._effects: list[Effect] = []
         self._askers: dict[int, Then] = {}
 
     def new_id(self, then: Then | None = None) -> int:
-        """A fresh id for a request effect. Its outcome is told to `then`, and to nobody else."""
+        """Return a new effect id, and register `then` as the only callback for that effect's outcome."""
         self._counter += 1
         request = (self.start_number << START_SHIFT) | self._counter
         if then is not None:
@@ -47,25 +57,34 @@ class Outbox:
         return request
 
     def asker(self, outcome: Outcome) -> Then | None:
-        """Whom to tell how it ended; None for nobody. Every effect ends once, and is forgotten then."""
+        """Return the callback registered for the outcome's effect, or None if there is none.
+
+        The callback is unregistered unless the outcome only reports progress.
+        """
         if isinstance(outcome, FetchProgressed):
             return self._askers.get(outcome.id)
         self.persists_done += isinstance(outcome, Persisted)
         return self._askers.pop(outcome.id, None)
 
     def put(self, effect: Effect) -> None:
+        """Append an effect to the outbox."""
         self._effects.append(effect)
 
     def send(
         self, to: NodeId, message: Message, *, unbarriered: bool = False, datagram: bool = False
     ) -> None:
+        """Emit a `SendToPeer` effect, whose docstring explains the flags."""
         self._effects.append(Send(to, message, datagram=datagram, unbarriered=unbarriered))
 
     def wake_in(self, seconds: float, timer: Timer, now: Instant) -> None:
+        """Schedule `timer` to fire `seconds` after `now`."""
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
 
     def persist(self, *writes: Write, then: Then | None = None) -> int:
-        """Ask for the writes to be made durable; `then` is told when they are (never, with `disk_full`). Returns the id."""
+        """Emit a `Persist` effect for the writes, and return its id.
+
+        `then` is called with the outcome. If the disk is full, nothing is written and `then` is never called.
+        """
         if self.disk_full:
             return self.new_id()
         self.persists_asked += 1
@@ -74,10 +93,11 @@ class Outbox:
         return request
 
     def notify(self, kind: str, text: str, *, service: bytes = b"", node: bytes = b"") -> None:
+        """Publish a node event, optionally about a service or a node."""
         self._effects.append(Notify(Notice(kind, text, ServiceId(service), NodeId(node))))
 
     def drain(self) -> list[Effect]:
-        """All effects put since the last drain, in order."""
+        """Remove and return all effects emitted since the last call, in order."""
         effects, self._effects = self._effects, []
         return effects
 
@@ -86,10 +106,10 @@ WriteOutcome = Persisted | PersistFailed
 
 
 class Barrier:
-    """What waits for an earlier write to be durable. Timers never come here.
+    """Holds effects back until the disk writes before them are durable. Timers bypass it.
 
-    Every shell that drives a node, real or simulated, keeps one. It performs what `holds` denies, and what `released`
-    gives, at once.
+    Every runtime that drives a core, real or simulated, has one barrier. The runtime immediately performs
+    each effect that `hold_if_needed` does not hold, and each effect that `release_ready` yields.
     """
 
     def __init__(self) -> None:
@@ -98,11 +118,11 @@ class Barrier:
 
     @property
     def persisting(self) -> bool:
-        """Whether the outcome of a write is still to be told."""
+        """Whether the outcome of any disk write has not been released yet."""
         return bool(self._outcomes)
 
     def holds(self, effect: Effect) -> bool:
-        """Whether the effect has to wait. A `Persist` always does: for its own outcome."""
+        """Queue the effect and return True if it must wait. A `Persist` always waits for its own outcome."""
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
         elif (
@@ -115,12 +135,15 @@ class Barrier:
         return True
 
     def concluded(self, outcome: WriteOutcome) -> None:
-        """The disk has carried out a `Persist`, or could not."""
+        """Record that a `Persist` has succeeded or failed."""
         if outcome.id in self._outcomes:
             self._outcomes[outcome.id] = outcome
 
     def released(self) -> Iterator[Effect | WriteOutcome]:
-        """What waits no more, in order: effects to perform, and outcomes to tell. After a failure, `clear`."""
+        """Yield, in order, the effects and write outcomes that no longer have to wait.
+
+        After a `PersistFailed`, the caller must call `clear`.
+        """
         while self._waiting:
             effect = self._waiting[0]
             if isinstance(effect, Persist):
@@ -134,15 +157,15 @@ class Barrier:
                 yield self._waiting.popleft()
 
     def clear(self) -> None:
-        """What waited rests on what is not on the disk: it never leaves."""
+        """Drop all waiting effects, because they depend on a write that did not reach the disk."""
         self._waiting.clear()
         self._outcomes.clear()
 
 
 class Alarm:
-    """One wake-up that moves: wakes its owner at the earliest moment asked for since the last ring.
+    """A timer that fires once, at the earliest deadline that was set since it last fired.
 
-    Timers are never cancelled. At most one of them counts at a time; the epoch proves all others stale.
+    Core timers cannot be canceled, so each carries an epoch, and only the latest epoch is valid.
     """
 
     def __init__(self, outbox: Outbox, make: Callable[[int], Timer]) -> None:
@@ -152,7 +175,7 @@ class Alarm:
         self._at_s = inf
 
     def set(self, at_s: float, now: Instant) -> None:
-        """Ring at `at_s` (boot clock) or earlier."""
+        """Make the timer fire no later than `at_s`, in seconds of the boot clock."""
         if at_s >= self._at_s:
             return
         self._at_s = at_s
@@ -160,11 +183,13 @@ class Alarm:
         self._outbox.wake_in(max(0.0, at_s - now.boot_s), self._make(self._epoch), now)
 
     def clear(self) -> None:
-        """There is nothing to look at any more: what was set is stale."""
+        """Cancel the deadline, so that the pending timer is ignored when it fires."""
         self._at_s = inf
 
     def rang(self, epoch: int) -> bool:
-        """Whether the timer with this epoch is the one that counts; it is used up then."""
+        """Return whether the timer that fired with `epoch` is the valid one, and if so, clear the
+        deadline.
+        """
         if epoch != self._epoch or self._at_s == inf:
             return False
         self._at_s = inf

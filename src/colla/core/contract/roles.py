@@ -1,8 +1,9 @@
-"""What each role may do: the one table, which every room asks.
+"""The permissions of each role. All subsystems consult this one table.
 
-guest           uses the services that members offer, and adds computers of its own, which carry nothing for others
-member          also offers services, names objects, invites, and its computers let joiners in, and carry what their owner gives
-administrator   also decides who belongs with which role, and changes what others offer
+- A guest uses the services that members offer and may add nodes, which do no work for others.
+- A member also offers services, names objects and invites people. A member's nodes admit new nodes and run
+  the agents that their owner contributes.
+- An administrator also manages members and roles, and may change other members' services.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from colla.model.contribution import ALL_AGENTS, AgentKind, Contribution
 
 
 class Right(enum.Enum):
-    """Something that not everybody in a group may do."""
+    """An action that only some roles may perform."""
 
     OFFER = "offer services and name objects"
     LET_IN = "invite others, and let them in through its own computers"
@@ -23,7 +24,7 @@ class Right(enum.Enum):
 
 
 class Role(enum.StrEnum):
-    """What a member is in its group."""
+    """The role of a member in the group, which determines the member's permissions."""
 
     ADMINISTRATOR = "administrator"
     MEMBER = "member"
@@ -31,18 +32,18 @@ class Role(enum.StrEnum):
 
     @property
     def rank(self) -> int:
-        """Greater for roles that may do more; at least 1."""
+        """A number of at least 1 that is higher for roles with more permissions."""
         return len(RIGHTS[self]) + 1
 
     def may(self, right: Right) -> bool:
         return right in RIGHTS[self]
 
     def lets_carry(self, agent: AgentKind) -> bool:
-        """Whether computers of such a member may carry that agent."""
+        """Return whether the nodes of a member with this role may run the agent."""
         return agent in CARRIED[self]
 
     def lets_give(self, contribution: Contribution) -> Contribution:
-        """What is left of a contribution of such a member's computer."""
+        """Return the contribution without the agents and the relay that this role may not run."""
         agents = tuple(agent for agent in contribution.agents if self.lets_carry(agent))
         if contribution.relay and not self.lets_carry(AgentKind.GROUP):
             contribution = replace(contribution, relay="")

@@ -1,7 +1,7 @@
-"""What the rooms of a node read of each other: views, each with exactly one writer, and the values in them.
+"""The read-only views through which subsystems see each other's state, and the values in those views.
 
-Membership is written by `core/members`, presence by `core/presence`, records by `core/records` and the catalogue by
-`core/services/catalogue`.
+Each view has exactly one writer: `core/members` for membership, `core/presence` for presence, `core/records`
+for records, and `core/services/catalog.py` for the service catalog.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from colla.model.service import Service, SignedSpecification
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who this node is: its group and the key that names it."""
+    """The identity of this node: its group and its private key, whose public half is the node id."""
 
     group: GroupId
     secret: SecretKey
@@ -31,14 +31,14 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Election(enum.StrEnum):
-    """The two elections; the founding record chooses one for the whole group."""
+    """The algorithm that elects masters. The group's founding record selects one for the whole group."""
 
     HASHING = "hashing"
     CONTENTION = "contention"
 
 
 class MemberInfo(msgspec.Struct, frozen=True):
-    """One member as the membership records give it: neither removed nor gone. Perhaps without a computer now."""
+    """A current member of the group, according to the membership records. The member may have no nodes."""
 
     id: MemberId
     name: str
@@ -46,12 +46,12 @@ class MemberInfo(msgspec.Struct, frozen=True):
     seniority: int
 
     def may(self, right: Right) -> bool:
-        """Whether its role lets it do that."""
+        """Return whether the member's role has the permission."""
         return Role(self.role).may(right)
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
-    """One member's node as the membership records give it. `name` is unique in the group."""
+    """A member's node, according to the membership records. `name` is unique in the group."""
 
     id: NodeId
     member: MemberId
@@ -59,14 +59,14 @@ class NodeInfo(msgspec.Struct, frozen=True):
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """Who wrote a record, and with which role: the one that the member had at that place of its log."""
+    """The member who wrote a record, and the role that the member had at that point in the log."""
 
     member: MemberId
     role: Role
 
 
 class MembershipView(Protocol):
-    """Who belongs. Lists are sorted by id."""
+    """A read-only view of the group's members and nodes. All lists are sorted by id."""
 
     @property
     def group_name(self) -> str: ...
@@ -78,27 +78,37 @@ class MembershipView(Protocol):
     def node(self, node: NodeId) -> NodeInfo | None: ...
     def owner_of(self, node: NodeId) -> MemberId | None: ...
     def role_of(self, node: NodeId) -> Role | None:
-        """The role of the member whose node it is; None for who belongs to nobody."""
+        """Return the role of the node's owner, or None if the node belongs to no member."""
 
     def heads(self) -> tuple[bytes, ...]:
-        """The digests of the newest acts known here: removals, retirements, roles, revocations."""
+        """Return the digests of the latest known membership operations (removals, role changes,
+        revocations).
+        """
 
     def counts_to(self, member: MemberId, *trusted: MemberId | None) -> MemberId:
-        """To whose share it counts what the member takes: while it is new to its inviter's, unless that is `trusted`."""
+        """Return the member who is charged for the resources that `member` uses.
+
+        A new member's use is charged to their inviter, unless the inviter is one of `trusted`.
+        """
 
     def writer(self, record: Record) -> Writer | None:
-        """Whose word a record is, in any topic; None when it does not count: its author never belonged, or did not
-        any more when it wrote it, as far as whoever removed it had seen.
+        """Return the member and role behind a record of any topic, or None if the record is not authorized.
+
+        A record is not authorized if its node never belonged to the group, or wrote it after the last record
+        that the remover of that node had seen.
         """
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself, signed by its key over group id + these bytes (see presence).
+    """A node's description of itself, signed with its key over the group id and these bytes.
 
-    `start` is the node's start number (persisted, grows by one at each start), `revision` counts changes within
-    it: (start, revision) orders announcements of one node. `addresses` are where it can be reached;
-    `reachable` tells that anybody gets through there unasked, so that no router stands in the way. `disk_full`: it writes
-    nothing in this start. `began_ms` (Unix time) tells apart lives that count alike. `steady`: it is nearly always on.
+    `start` is the node's persisted start number, which grows by one at each start, and `revision` counts
+    changes within that start. The pair (start, revision) orders a node's announcements.
+
+    `addresses` are where the node can be reached, and `reachable` is true if peers can connect without NAT
+    traversal. `disk_full` means that the node is read-only until its next start. `began_ms` (Unix time)
+    distinguishes two runs that have the same start number. `stable` means that the node is online nearly all
+    the time.
     """
 
     node: NodeId
@@ -115,7 +125,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PresencePhase(enum.StrEnum):
-    """How a node stands. `SUSPECTED` nodes still count as present."""
+    """The liveness state of a node. A `SUSPECTED` node still counts as online."""
 
     PRESENT = "present"
     SUSPECTED = "suspected"
@@ -124,7 +134,11 @@ class PresencePhase(enum.StrEnum):
 
 
 class PresenceEntry(msgspec.Struct, frozen=True):
-    """One node as presence knows it. `since_s` (boot clock): when it appeared, also while it is suspected; else when `phase` began."""
+    """The presence table's entry for one node.
+
+    `since_s` (boot clock) is when the node came online if it is present or suspected, and otherwise when
+    `phase` began.
+    """
 
     node: NodeId
     phase: PresencePhase
@@ -134,7 +148,7 @@ class PresenceEntry(msgspec.Struct, frozen=True):
 
 
 class PresenceChange(msgspec.Struct, frozen=True):
-    """Presence concluded something: `phase` is the new one; `appeared` when the node was not present before."""
+    """A change in a node's presence. `phase` is the new state; `appeared` is true if it just came online."""
 
     node: NodeId
     phase: PresencePhase
@@ -142,66 +156,81 @@ class PresenceChange(msgspec.Struct, frozen=True):
 
 
 class PresenceView(Protocol):
-    """Who is here. Lists are sorted by id; this node is always among the present."""
+    """A read-only view of which nodes are online. Lists are sorted by id, and this node is always online."""
 
     def present(self) -> tuple[NodeId, ...]: ...
     def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]: ...
     def entry(self, node: NodeId) -> PresenceEntry | None: ...
     def is_present(self, node: NodeId) -> bool: ...
     def is_near(self, node: NodeId) -> bool:
-        """Whether it watches this node, or is watched by it."""
+        """Return whether the node monitors this node or is monitored by it."""
 
     def heard_age_s(self, node: NodeId, now_s: float) -> float | None:
-        """Seconds since anything was heard from a *partner* or watched node; None when not watched."""
+        """Return the seconds since the last message from a monitored node or heartbeat partner, else None."""
 
     def echo_age_s(self, node: NodeId, now_s: float) -> float:
-        """Seconds since the node last proved that it hears this one; infinite for never."""
+        """Return the seconds since the node last proved that it receives this node's messages, or
+        infinity.
+        """
 
     def suspects_share(self, now_s: float) -> float:
-        """Which share of the watched nodes and partners is late or suspected now (0 to 1)."""
+        """Return the fraction (0 to 1) of monitored nodes and heartbeat partners that are late or
+        suspected.
+        """
 
     def loop_was_late(self, now_s: float) -> bool:
-        """Whether this node's own loop was late within the last silence period (Lifeguard's local health)."""
+        """Return whether this node's event loop stalled within the last silence period.
+
+        Source: local health awareness in Lifeguard.
+        """
 
 
 class RecordChange(msgspec.Struct, frozen=True):
-    """A key of a topic has new live records; read them through the view."""
+    """A key in a topic whose live records changed. Read the records through `RecordsView`."""
 
     topic: str
     key: Key
 
 
 class RecordsView(Protocol):
-    """The live records. `winner`: of concurrent ones that with the later stamp, then the higher log id."""
+    """A read-only view of the replicated records.
+
+    Among concurrent records of a key, `winner` returns the one with the latest stamp, then the highest log
+    id.
+    """
 
     def winner(self, topic: str, key: Key) -> Record | None: ...
     def concurrent(self, topic: str, key: Key) -> tuple[Record, ...]:
-        """All undominated records of the key, the winner first."""
+        """Return the key's records that no other record supersedes, with the winner first."""
 
     def versions(self, topic: str, key: Key) -> tuple[Record, ...]:
-        """Every record held of the key, dominated ones too, sorted by (log, number): for views that judge
-        authority before they choose (see `core/records/topic.py`).
+        """Return all stored records of the key, including superseded ones, sorted by (log, number).
+
+        This is for views that check authorization before they choose a winner (see `core/records/topic.py`).
         """
 
     def keys(self, topic: str, kind: str) -> tuple[Key, ...]:
-        """All keys of that kind with a live record, sorted."""
+        """Return all keys of the given kind that have a live record, sorted."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]:
-        """Every record held of the topic, sorted by (log, number)."""
+        """Return all stored records of the topic, sorted by (log, number)."""
 
     def contents(self, topic: str) -> bytes:
-        """A hash over every record held of the topic, frontiers aside. Cheap when nothing changed."""
+        """Return a hash of all stored records of the topic, excluding frontiers.
+
+        It is cheap if nothing changed.
+        """
 
 
 class CatalogueView(Protocol):
-    """The existing services, as this node knows them."""
+    """A read-only view of the services that this node knows."""
 
     def services(self) -> tuple[Service, ...]: ...
     def service(self, service: ServiceId) -> Service | None: ...
     def by_name(self, name: str) -> Service | None:
-        """Resolve `name` or `name--member`."""
+        """Return the service called `name` or `name--member`, or None if there is none."""
 
     def eliminated(self, service: ServiceId) -> bool: ...
     def before(self, service: ServiceId) -> SignedSpecification | None: ...
     def fingerprint(self) -> bytes:
-        """A hash over the catalogue topic's live records: equal on nodes with equal catalogues."""
+        """Return a hash of the catalog's live records, which is equal on nodes with equal catalogs."""

@@ -1,12 +1,12 @@
-"""Who belongs to the group, and how one comes to belong.
+"""Group membership: which members and nodes belong to the group, and how new ones join.
 
-facts        what is written: membership records and the signatures in them
-resolution   which of them count, and so who belongs: a pure function of their set
-membership   the result as all rooms read it, and who may change it
-admission    who may speak: the handshake on each link; a joiner's ticket is judged here (`judge_join`)
-tickets      the record and the text of an invitation; only reads and writes them
-passes       with which phones and visitors use services in a member's name
-founding     the first record of a group
-history      the records read as a story, for `colla audit`
-requests     what the API asks
+    facts          the membership records and the signatures inside them
+    resolution     a pure function that decides which records are valid, and so who belongs
+    membership     the resolved view that all subsystems read, and permission checks for changes
+    admission      the handshake on each link, and the validation of join requests
+    join_tokens    creating, encoding and parsing join tokens
+    access_tokens  credentials with which phones and visitors use services on a member's behalf
+    bootstrap      the first record of a group
+    audit          the membership history, for `colla group audit`
+    requests       handlers for requests from the local API
 """

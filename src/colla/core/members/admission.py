@@ -1,17 +1,20 @@
-"""Who may speak: the handshake on every new link, and letting joiners in.
+"""The handshake that authenticates each new link, and the protocol for joining a group.
 
-On every link both sides send a `Greeting`, which names nothing: its `watchword` shows that the sender knows the group's id. Who
-has not shown that, and is no member's node, is told nothing else and not listened to.
+Both sides of a link first send a `HandshakeHello`. It reveals no names, and its `group_proof` shows that the
+sender knows the group id. A peer that has not shown this and is not a member's node receives nothing else and
+is ignored.
 
-A known member's node is accepted at once. An unknown one is asked for the chain
-of records by which it belongs; they are judged before any of them is kept, so a stranger cannot make this node store
-anything, and what is kept is at most `proof_bytes_max`. Acceptance holds for one link and is judged again when the membership
-changes. The node drops everything but admission messages from peers that are not accepted.
+A known member's node is accepted at once. An unknown node must send the chain of signed records that proves
+its membership, much like a certificate chain. The chain is limited to `proof_bytes_max` and is validated
+before any of it is stored, so an untrusted peer cannot make this node store data. Acceptance applies to one
+link and is checked again when the membership changes. From peers that are not accepted, the node drops
+everything except admission messages.
 
-A joiner has a ticket and no records. Any node with a group agent judges the ticket, writes the admission and answers with the
-chains by which both belong; the joiner follows them down to the founding record, whose digest is the group id in its ticket,
-and believes nothing else. A refusal is final when every node would give it, otherwise the joiner asks the next node. Nothing
-of this depends on what carries the links.
+A joining node has a join token and no records. Any node with a group agent can validate the token, write the
+admission record, and respond with the membership chains of both nodes. The joining node trusts only chains
+that lead to the bootstrap record, whose digest is the group id in its token. A rejection is final if every
+node would give it; otherwise the joining node tries the next contact. The protocol is independent of the
+transport.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_bo
 PROOF_PAGE_RECORDS_MAX = 1024
 TEXT_CHARS_MAX = 1000
 
-# Why a join is refused: codes are stable, texts are for people.
+# Reasons for rejecting a join request. The codes are stable; the texts are for users.
 TICKET_EXPIRED = "ticket_expired"
 TICKET_USED = "ticket_used"
 TICKET_UNKNOWN = "ticket_unknown"
@@ -86,7 +89,7 @@ FINAL_CODES: tuple[str, ...] = (
     GROUP_FULL,
     COMPUTERS_FULL,
 )
-"""Refusals that no other node of the group would take back."""
+"""Rejections that every other node of the group would repeat, so a retry is pointless."""
 PASSING_CODES: tuple[str, ...] = (
     NOBODY_ANSWERED,
     TICKET_UNKNOWN,
@@ -96,44 +99,55 @@ PASSING_CODES: tuple[str, ...] = (
     "busy",
     "silent",
 )
-"""Why nobody let the joiner in although somebody may later on."""
+"""Temporary failures: a later attempt to join may succeed."""
 NOBODY_ANSWERED_TEXT = "None of the computers named in the ticket answered."
 CLOCKS_DIFFER_TEXT = (
     "A computer of the group says that the ticket has expired; by the clock of this one it has not. "
     "Compare the clocks of both, or ask for a new ticket."
 )
-"""A joiner looks at its own clock first: who answers `ticket_expired` has another one, and others may let it in."""
+"""The joining node checks expiry first, so a `ticket_expired` response means that the clocks differ.
+
+Another node may still admit it.
+"""
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 _Records = Annotated[tuple[SignedRecord, ...], Meta(max_length=PROOF_PAGE_RECORDS_MAX)]
 
 
 class Versions(msgspec.Struct, frozen=True, array_like=True):
-    """The versions of the protocol that a node speaks, first and last."""
+    """The inclusive range of protocol versions that a node supports."""
 
     oldest: int
     newest: int
 
     def meets(self, other: Versions) -> bool:
-        """Whether there is a version that both speak."""
+        """Return whether the two ranges have a protocol version in common."""
         return self.oldest <= other.newest and other.oldest <= self.newest
 
 
 PROTOCOL_VERSIONS = Versions(1, 1)
 OUT_CODES = ("removed", "retired", "left", "ticket_raced", "ticket_revoked", "ticket_void")
-"""Why nodes are refused that belonged once."""
+"""Rejection codes for nodes that were admitted once but no longer belong to the group."""
 
 
 def watchword(group: GroupId, sender: NodeId, receiver: NodeId) -> bytes:
-    """What only who knows the group's id can say. The link proves both keys, so it is of no use said back or to another."""
+    """Return a hash that proves to `receiver` that `sender` knows the group id.
+
+    The hash covers both node ids, which the link authenticates, so it cannot be reflected or replayed to
+    another node.
+    """
     return digest(b"colla watchword 1" + group + sender + receiver)
 
 
 class Greeting(Message, frozen=True, tag="greet"):
-    """The first thing that each side says on a new link.
+    """The first handshake message, which each side sends on a new link.
 
-    `start` is the sender's start number, `membership` the fingerprint of its membership records (empty for a stranger),
-    `joining` that it has a ticket instead of a membership, `answer` that it has not had the other's greeting yet.
+    Attributes:
+        group_proof: The result of `compute_group_proof`.
+        start_number: The sender's start counter, which reveals restarts.
+        membership_fingerprint: A hash of the sender's membership records. Empty if the receiver is untrusted.
+        joining: Whether the sender has a join token and is not a member yet.
+        wants_reply: Whether the sender is still waiting for the receiver's `HandshakeHello`.
     """
 
     watchword: bytes
@@ -145,45 +159,57 @@ class Greeting(Message, frozen=True, tag="greet"):
 
 
 class ProofWanted(Message, frozen=True, tag="proof?"):
-    """I do not know you. Which records say that you belong?"""
+    """Asks an unknown peer for the records that prove its membership."""
 
 
 class Proof(Message, frozen=True, tag="proof!"):
-    """The chain of records from the founding to the sender's admission, in pages; `last` closes it."""
+    """One page of the record chain from the group's bootstrap to the sender's admission.
+
+    `last` marks the final page.
+    """
 
     records: _Records
     last: bool
 
 
 class Refused(Message, frozen=True, tag="refused"):
-    """You do not belong, and why: `code` is stable, `text` for people. The link is closed after it."""
+    """Rejects the handshake, after which the link is closed. `code` is stable and `text` is for users."""
 
     code: str
     text: _Text
 
 
 class Farewell(Message, frozen=True, tag="out!"):
-    """You belonged, and do not any more: the records that say so, with those they stand on, in pages; `last` closes it."""
+    """One page of the records that prove the receiver's removal from the group.
+
+    `last` marks the final page.
+    """
 
     records: _Records
     last: bool
 
 
 class JoinRequest(Message, frozen=True, tag="join?"):
-    """Let me in with this ticket. Repeating it changes nothing."""
+    """Asks to join the group with a signed claim to a join token. The request is idempotent."""
 
     claim: JoinClaim
 
 
 class Welcome(Message, frozen=True, tag="join!"):
-    """You are in: the chains of records of the sender and of the joiner, in pages; `last` closes it."""
+    """One page of a successful join response, with the membership chains of both nodes.
+
+    `last` marks the final page.
+    """
 
     records: _Records
     last: bool
 
 
 class JoinRefusal(Message, frozen=True, tag="join-"):
-    """You are not let in, at least not by me: `code` is stable, `text` for people. `contacts` may let you in."""
+    """Rejects a join request.
+
+    `code` is stable, `text` is for users, and `contacts` are other nodes to try.
+    """
 
     code: str
     text: _Text
@@ -191,14 +217,17 @@ class JoinRefusal(Message, frozen=True, tag="join-"):
 
 
 class GreetingDue(Timer, frozen=True):
-    """Greet again, or give up: stale when the link has another serial number."""
+    """Timer to resend `HandshakeHello` or time out the handshake.
+
+    It is stale if the link's serial number has changed.
+    """
 
     peer: NodeId
     serial: int
 
 
 class JoinDue(Timer, frozen=True):
-    """Ask again to be let in, or give up: stale when the attempt has another number."""
+    """Timer to resend the join request or give up. It is stale if the attempt number has changed."""
 
     attempt: int
 
@@ -217,7 +246,10 @@ ADMISSION_TIMERS: tuple[type[Timer], ...] = (GreetingDue, JoinDue)
 
 
 class Admission:
-    """The handshake, on every node. Each call returns what it concluded; effects go to the outbox."""
+    """Runs the link handshake and both sides of the join protocol on every node.
+
+    Handlers return the internal events that they cause and put their effects in the outbox.
+    """
 
     def __init__(
         self,
@@ -231,7 +263,13 @@ class Admission:
         admits: Callable[[], bool],
         who_admits: Callable[[], Sequence[Contact]],
     ) -> None:
-        """`admits` tells whether this node may let others in now: it carries a group agent. `who_admits` tells who else may."""
+        """Create the controller.
+
+        Args:
+            can_admit: Returns whether this node currently runs a group agent, which admitting others
+                requires.
+            admitting_contacts: Returns other nodes that can admit joining nodes.
+        """
         self._identity = identity
         self._config = config
         self._outbox = outbox
@@ -246,21 +284,22 @@ class Admission:
         self._serial = 0
         self._attempt: Attempt | None = None
         self._refusal: tuple[str, str] | None = None
-        """Why a peer did not let this node speak, unless one lets it since."""
+        """The code and text of the last rejection by a peer. Cleared when a handshake succeeds."""
         self._met_s: dict[NodeId, float] = {}
 
     def accepted(self, peer: NodeId) -> bool:
-        """Whether the peer may say more than admission messages; the node itself always may."""
+        """Return whether `peer` passed the handshake and may send any message. True for this node itself."""
         return peer == self._identity.node or (peer in self._links and self._links[peer].accepted)
 
     def peers(self) -> tuple[NodeId, ...]:
-        """The accepted peers, sorted."""
+        """Return the peers that passed the handshake, sorted."""
         return tuple(sorted(peer for peer, link in self._links.items() if link.accepted))
 
     def why_out(self) -> str:
-        """Why this node does not belong to the group any more; empty when it does, as far as it knows.
+        """Return a sentence on why this node no longer belongs to the group, or "" if it does as far as it
+        knows.
 
-        By the records that it holds, or by the word of whom it met last, if nobody else lets it in.
+        The reason comes from the local records or, if there is no accepted peer, from the last rejection.
         """
         former = self._membership.former(self._identity.node)
         if former is not None:
@@ -272,7 +311,7 @@ class Admission:
 
     @hears(LinkOpened)
     def link_opened(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[Conclusion]:
-        """A link is up: greet. A stranger beyond the bounds is sent away at once."""
+        """Start the handshake on a new link, or reject an unknown peer that exceeds the rate limits."""
         self._links.pop(peer, None)
         if self._membership.node(peer) is None and self._attempt is None:
             pending = sum(
@@ -289,7 +328,7 @@ class Admission:
 
     @hears(LinkClosed)
     def link_closed(self, peer: NodeId, reason: str, now: Instant) -> list[Conclusion]:
-        """The link is gone, and the acceptance with it."""
+        """Discard the link's handshake state. During a join, continue with the next contact."""
         self._links.pop(peer, None)
         if self._attempt is not None:
             self._attempt.greeted.pop(peer, None)
@@ -298,7 +337,7 @@ class Admission:
 
     @hears(MembershipChanged, BookOpened)
     def membership_changed(self, now: Instant) -> list[Conclusion]:
-        """Who belongs changed: judge all links again, and settle this node's tickets that others admitted with."""
+        """Check all links against the new membership, and confirm new holders of this node's join tokens."""
         self._settle(now)
         concluded: list[Conclusion] = []
         for peer in list(self._links):
@@ -312,9 +351,10 @@ class Admission:
 
     @hears(PeerFound)
     def peer_found(self, node: NodeId, addresses: tuple[str, ...], now: Instant) -> None:
-        """Somebody named a node that no record names (yet): meet it, the handshake decides; not too often.
+        """Dial a discovered node that no local record mentions yet, subject to a rate limit.
 
-        That is how a node whose disk was lost finds its group again, and how neighbours on a LAN meet a new member.
+        The handshake decides whether it belongs. This lets a node that lost its disk find its group again,
+        and lets nodes on a LAN find a new member.
         """
         if not node or self._membership.node(node) is not None or node in self._links:
             return
@@ -327,7 +367,10 @@ class Admission:
     # Joining.
 
     def join(self, claim: JoinClaim, contacts: Sequence[Contact], now: Instant) -> list[Conclusion]:
-        """Try to join with a ticket: dial its contacts and ask them in turn. Ends in Joined or JoinRefused."""
+        """Start joining the group: dial `contacts` and send `claim` to one after the other.
+
+        The attempt ends later with a `JoinSucceeded` or `JoinRefused` event.
+        """
         number = (self._attempt.number if self._attempt else 0) + 1
         received = Collector(self._identity.group, self._config)
         until_s = now.boot_s + self._config.join_timeout_s
@@ -348,7 +391,7 @@ class Admission:
 
     @hears(*ADMISSION_TIMERS)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> list[Conclusion]:
-        """A timer is due."""
+        """Retry or time out a handshake or a join attempt."""
         match timer:
             case GreetingDue(peer=peer, serial=serial):
                 return self._greeting_due(peer, serial, now)
@@ -362,7 +405,7 @@ class Admission:
         if link is None or link.serial != serial or link.accepted:
             return []
         if self._attempt is not None and peer in self._attempt.greeted:
-            # The attempt itself has a time limit; the link stays until then.
+            # The join attempt has its own timeout, and the link stays open until then.
             self._outbox.wake_in(self._config.greeting_timeout_s, GreetingDue(peer, serial), now)
             return []
         waits_to_join = link.greeting is not None and link.greeting.joining
@@ -381,7 +424,7 @@ class Admission:
             return []
         if now.boot_s >= attempt.until_s:
             return self._give_up(*attempt.outcome)
-        # Nodes that could not admit a moment ago may have heard of the ticket meanwhile.
+        # Nodes that rejected the request may have received the join token's record since.
         attempt.refused.clear()
         attempt.asked = None if attempt.asked not in attempt.greeted else attempt.asked
         self._ask_next(now, anew=True)
@@ -392,7 +435,7 @@ class Admission:
 
     @hears(*ADMISSION_MESSAGES)
     def message(self, peer: NodeId, message: Message, now: Instant) -> list[Conclusion]:
-        """The peer, accepted or not, says something of the handshake."""
+        """Handle a handshake or join message from a peer, which need not be accepted yet."""
         link = self._links.get(peer)
         if link is None:
             return []
@@ -425,7 +468,9 @@ class Admission:
                 return []
 
     def _knows_group(self, peer: NodeId, link: Link) -> bool:
-        """Whether the peer said the watchword, or holds a key that the records or this node's ticket name."""
+        """Return whether the peer sent a valid group proof, or is named in the records or in this node's join
+        token.
+        """
         in_ticket = self._attempt is not None and peer in self._attempt.named
         return link.greeting is not None or in_ticket or self._membership.node(peer) is not None
 
@@ -480,7 +525,7 @@ class Admission:
         return []
 
     def _farewell(self, link: Link, records: Sequence[SignedRecord], last: bool) -> list[Conclusion]:
-        """Somebody shows why this node does not belong any more: nothing is kept unless the records say so."""
+        """Collect a proof of this node's removal, and store the records only if they do prove it."""
         link.farewell = link.farewell or Collector(self._identity.group, self._config)
         me = self._identity.node
         if link.farewell.add(records) or not last or self._membership.node(me) is None:
@@ -492,14 +537,14 @@ class Admission:
         self._membership.refresh()
         return [MembershipChanged()]
 
-    # Letting others in.
+    # Admitting other nodes.
 
     def _join_request(self, peer: NodeId, link: Link, claim: JoinClaim, now: Instant) -> list[Conclusion]:
         if link.greeting is None or self._membership.node(self._identity.node) is None:
             return []
         verdict = judge_join(self._membership, claim, peer, self._config, now)
         if not self._lets_in():
-            # Since the ticket was made they may have moved. Whoever holds no good one is told of nobody.
+            # The contacts may have changed since the token was created. Only a valid token earns a referral.
             contacts = () if verdict.code else choose_contacts(self._who_admits())
             text = "This computer lets nobody in; ask another one."
             return self._deny(peer, NOT_ADMITTING, text, contacts)
@@ -521,7 +566,10 @@ class Admission:
         return concluded + accepted + self.membership_changed(now)
 
     def _lets_in(self) -> bool:
-        """Neither guests' computers nor those without a group agent let anybody in."""
+        """Return whether this node may admit others.
+
+        That requires a group agent and an owner who is not a guest.
+        """
         owner = self._membership.owner_of(self._identity.node)
         role = self._membership.role(owner) if owner is not None else None
         return self._admits() and role is not None and role.may(Right.LET_IN)
@@ -533,7 +581,10 @@ class Admission:
         return []
 
     def _settle(self, now: Instant) -> None:
-        """Name the holders of this node's own tickets with which others admitted somebody; inherit if need be."""
+        """Confirm the holders of this node's join tokens that other nodes admitted.
+
+        If the group has no administrator and this node's member is next in line, also write its appointment.
+        """
         for ticket, node in self._membership.unsettled(self._identity.node):
             if self._write(Settled(ticket, node), now):
                 self._membership.refresh()
@@ -542,7 +593,7 @@ class Admission:
             self._membership.refresh()
             self._outbox.notify("inherited", "No administrator was left: this computer's member is one now.")
 
-    # Being let in.
+    # The joining node's side.
 
     def _ask_next(self, now: Instant, anew: bool = False) -> None:
         attempt = self._attempt
@@ -591,7 +642,7 @@ class Admission:
         accepted = self._accept(peer, link)
         concluded = [MembershipChanged(), Joined(peer), *accepted, *self.membership_changed(now)]
         for other in [other for other, link in self._links.items() if not link.accepted]:
-            # They took this node for a joiner; now it can prove that it belongs.
+            # These peers still think that this node is joining, but now it can prove its membership.
             self._greet(other, now, answer=False)
         return concluded
 
@@ -602,7 +653,7 @@ class Admission:
             self._outbox.put(CloseLink(peer, "the attempt to join is over"))
         return [JoinRefused(code, text)]
 
-    # Common to both.
+    # Shared by both sides.
 
     def _greet(self, peer: NodeId, now: Instant, answer: bool) -> None:
         link = self._links[peer]
@@ -624,7 +675,7 @@ class Admission:
         return [PeerAccepted(peer, start)]
 
     def _send_away(self, peer: NodeId) -> list[Conclusion]:
-        """The peer does not belong by all that is known: tell it why."""
+        """Reject a peer that is not a member. A former member also receives the proof of its removal."""
         former = self._membership.former(peer)
         if former is not None:
             for page, last in pages(self._membership.proof_against(peer), self._config):
@@ -647,14 +698,16 @@ class Admission:
             self._outbox.send(peer, Proof(page, last))
 
     def _write(self, body: Body, now: Instant) -> bool:
-        """Write a membership record of this node and spread it; False while this node may not write yet."""
+        """Write and gossip a membership record. Return False if this node may not write yet."""
         if not self._book.writable(TOPIC_MEMBERSHIP):
             return False
         self._writes.submit(TOPIC_MEMBERSHIP, [(key_of(body), encode_body(body))], now)
         return True
 
     def _keep_if_valid(self, nodes: Sequence[NodeId], records: Sequence[Record]) -> bool:
-        """Keep of the records what proves that all the nodes belong; keep nothing if they do not prove it."""
+        """If `records` prove that all `nodes` belong, store the ones needed for that proof and return
+        True.
+        """
         roster = self._membership.suppose(records)
         if any(node not in roster.nodes for node in nodes):
             return False
@@ -668,44 +721,47 @@ class Admission:
 
 @dataclass(slots=True)
 class Link:
-    """One open link, from `LinkOpened` to `LinkClosed`."""
+    """The handshake state of one open link, from `LinkOpened` to `LinkClosed`."""
 
     serial: int
     opened_s: float
     greeted_s: float
-    """When this node greeted last."""
+    """When this node last sent `HandshakeHello`, in seconds of the boot clock."""
     greeting: Greeting | None = None
     accepted: bool = False
     heard: int = 0
-    """Messages before acceptance, bounded."""
+    """The number of messages received before acceptance, which is limited."""
     proof: Collector | None = None
-    """What arrived of the proof that was asked for."""
+    """The pages received so far of the requested membership proof."""
     farewell: Collector | None = None
-    """What arrived of the records by which this node does not belong any more."""
+    """The pages received so far of a proof that this node was removed."""
 
 
 @dataclass(slots=True)
 class Attempt:
-    """The joiner's side: whom it can ask, whom it asked, and what it was told."""
+    """The state of this node's attempt to join a group."""
 
     number: int
     claim: JoinClaim
     until_s: float
     received: Collector
     named: tuple[NodeId, ...]
-    """The contacts of the ticket."""
+    """The nodes that the join token lists as contacts."""
     referred: dict[tuple[NodeId, str], None] = field(default_factory=dict)
-    """Who was dialled where, on the word of those who refused."""
+    """The (node, address) pairs that were dialed because a rejecting node referred to them."""
     asked: NodeId | None = None
     asked_s: float = 0.0
     greeted: dict[NodeId, None] = field(default_factory=dict)
-    """Nodes of the right group with an open link, in order of their greetings."""
+    """Nodes of the right group with an open link, in the order in which their `HandshakeHello` arrived."""
     refused: dict[NodeId, None] = field(default_factory=dict)
     outcome: tuple[str, str] = (NOBODY_ANSWERED, NOBODY_ANSWERED_TEXT)
-    """What to tell the person when the time is over."""
+    """The error code and text to report if the attempt times out."""
 
     def follow(self, contacts: Sequence[Contact], addresses_max: int) -> list[Contact]:
-        """What is dialled of the contacts in a refusal: the first addresses of each, so many in the whole attempt."""
+        """Choose which of the contacts in a rejection to dial, preferring each contact's first addresses.
+
+        At most `addresses_max` distinct addresses are chosen over the whole attempt.
+        """
         ranked = [
             (rank, contact.node, address)
             for contact in choose_contacts(contacts)
@@ -719,13 +775,15 @@ class Attempt:
         return [Contact(node, addresses) for node, addresses in followed.items()]
 
     def next_node(self) -> NodeId | None:
-        """The first node that has not refused, beginning with those not asked last."""
+        """Return the next candidate that has not rejected the join, preferring one that was not just
+        tried.
+        """
         willing = [node for node in self.greeted if node not in self.refused]
         others = [node for node in willing if node != self.asked]
         return next(iter(others or willing), None)
 
     def refuse(self, node: NodeId, code: str, text: str) -> None:
-        """That node does not let this one in, at least not now; the last one that said why is quoted at the end."""
+        """Record that `node` rejected the join. The last reason is reported if the attempt times out."""
         self.refused[node] = None
         self.outcome = (code, text)
 
@@ -737,7 +795,13 @@ def judge_join(
     config: MembershipConfig,
     now: Instant,
 ) -> Verdict:
-    """Judge expiry, use and signatures, once and for the whole group. `peer` is who proved to hold the node's key."""
+    """Check a join request's signatures, its token's expiry and remaining uses, and the group's size limits.
+
+    The admitting node makes this decision once, for the whole group.
+
+    Args:
+        peer: The authenticated sender, which must be the node that `claim` names.
+    """
     standing = membership.ticket(claim.author, claim.ticket)
     if standing is None:
         return Verdict(TICKET_UNKNOWN, "This node has not heard of the ticket; ask the inviter's computer.")
@@ -770,7 +834,11 @@ def judge_join(
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """Why a join is refused; an empty `code` means that it is granted, `again` that it had been granted before."""
+    """The result of validating a join request.
+
+    An empty `code` means that the request is granted. `already_admitted` means that it repeats an earlier,
+    successful one.
+    """
 
     code: str = ""
     text: str = ""
@@ -778,16 +846,18 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def _may_invite(membership: Membership, offer: Ticket) -> bool:
-    """Whether the inviter has the role that the ticket takes, now."""
+    """Return whether the inviter still has the role that the token requires, and its target member still
+    belongs.
+    """
     role = membership.role(offer.inviter)
     gone = bool(offer.member) and membership.role(offer.member) is None
     return role is not None and role.rank >= role_to_invite(offer).rank and not gone
 
 
 class StrangerGuard:
-    """How many strangers may knock: counts them by the address that they come from, over a sliding window.
+    """Limits handshakes from unknown peers, both in total and per source address over a sliding window.
 
-    Verifying a proof costs up to some tens of milliseconds, so strangers are bounded at once and per address and minute.
+    The limits exist because verifying a membership proof takes up to tens of milliseconds.
     """
 
     def __init__(self, config: MembershipConfig) -> None:
@@ -795,7 +865,11 @@ class StrangerGuard:
         self._knocks: dict[str, list[float]] = {}
 
     def lets_in(self, addresses: Sequence[str], pending: int, now: Instant) -> bool:
-        """Whether one more stranger from there may begin the handshake; `pending` are in it already."""
+        """Count a handshake attempt from `addresses`, and return whether the limits allow it.
+
+        Args:
+            pending: The number of unknown peers whose handshake is in progress.
+        """
         if pending >= self._config.peers_pending_max:
             return False
         since_s = now.boot_s - self._config.strangers_window_s
@@ -804,7 +878,7 @@ class StrangerGuard:
             refused = len(knocks) >= self._config.strangers_per_address_max
             if not refused:
                 knocks.append(now.boot_s)
-            # The place knocked at last goes to the end, so that the oldest is forgotten when there are too many.
+            # Reinsert the host at the end, so that the least recently seen one is evicted first.
             self._knocks[place] = knocks
             if refused:
                 return False
@@ -814,6 +888,6 @@ class StrangerGuard:
 
 
 def _place_of(address: str) -> str:
-    """The address without its port."""
+    """Return the address without its port."""
     place, separator, port = address.rpartition(":")
     return place if separator and port.isdigit() else address

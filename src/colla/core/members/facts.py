@@ -1,8 +1,9 @@
-"""Membership records: immutable facts about who belongs, the signatures inside them, and who knew of whom when writing them.
+"""Membership records ("facts"): their bodies, their inner signatures, and their causal order.
 
-The key of each names the digest of its body, so no author can replace what others stand on (`check_record` holds this; the
-record book asks it before it merges). Kinds that this version does not know obey the same rule, are kept, forwarded and
-ignored. Which facts count is for `resolution` to say.
+Facts are immutable and content-addressed. A record's key contains the digest of its body, so no author can
+replace a record that others depend on. The record set enforces this with `validate_membership_record` before
+it merges. Kinds that this version does not know follow the same rule, and are stored, forwarded and ignored.
+`resolution` decides which facts are valid.
 """
 
 from __future__ import annotations
@@ -28,25 +29,28 @@ DIGEST_BYTES = 16
 NAME_CHARS_MAX = 63
 REASON_CHARS_MAX = 200
 HEADS_MAX = 256
-"""Acts that one body names as known; one is the rule, more only after partitions."""
+"""The most causal heads that one body lists. There is normally one, and more only after a partition."""
 LOGS_NAMED_MAX = 1024
 KEPT_MAX = 1024
-"""Joiners of a member's tickets that one body names: 16 bytes each, so that it fits in a record."""
+"""The most preserved admissions that one body lists. At 16 bytes each, they fit in a record."""
 USES_MAX = 1000
 
 _SIGNATURE = Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 _Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 TicketKey: TypeAlias = Annotated[bytes, KEY]
-"""The public key of a ticket's seed (32 bytes): the ticket's name in records."""
+"""The 32-byte public key derived from a join token's seed. It identifies the token in records."""
 Heads: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=HEADS_MAX)]
-"""The newest acts (see `Act`) that the author knew, by the digests of their records: its causal past."""
+"""The record digests of the latest administrative actions that the author knew.
+
+They define its causal past.
+"""
 
 
 class Founding(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
-    """The first record of a group; the group's id is the digest of this body.
+    """The body of a group's first record. The group id is the digest of this body.
 
-    `certificate` is the founder's signature over the rest: it certifies the founder's node.
+    `certificate` is the founder's signature over the other fields, which certifies the founder's node.
     """
 
     group_name: _Name
@@ -60,10 +64,15 @@ class Founding(msgspec.Struct, frozen=True, array_like=True, tag="founding"):
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
-    """The author's member invites persons, or (`own_computer`) one more computer of that member.
+    """The body of a record that registers a join token.
 
-    `expires_s` is Unix time, judged once, by the node that admits. A ticket admits `uses` nodes, each person with
-    `role`. With `member` the computers that it admits become that member's, who lost theirs.
+    Attributes:
+        expires_s: The expiry as Unix time. Only the admitting node checks it against a clock.
+        own_node: Whether the token adds a node for an existing member instead of inviting new members.
+        role: The role that new members receive.
+        uses: How many nodes the token admits.
+        member: With `own_node`, the member who will own the node, such as one who lost all nodes. Empty means
+            the inviter.
     """
 
     ticket: TicketKey
@@ -77,12 +86,16 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
 
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
-    """What a joiner says and signs; it stands verbatim in the record of its admission.
+    """The signed statement with which a node asks to join. Its admission record contains it verbatim.
 
-    `author` is the node whose record made the ticket. With a ticket for the inviter's own computer, `member`,
-    `member_name` and `certificate` are empty: the node belongs to the inviter. `signature` is the ticket's over
-    all of it; `certificate` is the member's over group and node; `consent` is the node's over all that (claims of
-    earlier versions have none): without it a member could claim another one's computer with a ticket of its own.
+    If the token adds a node for an existing member, `member`, `member_name` and `certificate` are empty.
+
+    Attributes:
+        author: The node that created the join token.
+        signature: The join token's signature over the claim.
+        certificate: The member's signature over the group id and the node id.
+        node_signature: The joining node's signature, which stops a member from claiming another member's
+            node. Claims from earlier versions lack it.
     """
 
     ticket: TicketKey
@@ -97,28 +110,32 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def own_computer(self) -> bool:
+        """Whether the claim adds a node for an existing member instead of a new member."""
         return not self.member
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag="admitted"):
-    """The author let a node in at `admitted_s` (Unix time of the author's clock)."""
+    """The body of a record that admits a node. `admitted_s` is Unix time on the admitting node's clock."""
 
     claim: JoinClaim
     admitted_s: float
     past: Heads = ()
     namesakes: tuple[bool, bool] = (False, False)
-    """Whether the author knew others to claim the member's name, and the node's: then the joiner's has a suffix."""
+    """Whether the member name and the node name were already in use. A name in use gets a suffix."""
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The author of the ticket names the one node that it admitted, since others may have admitted others."""
+    """The body of a record in which a join token's author confirms a node as a holder of the token.
+
+    It resolves the race in which several nodes admit different joiners with the same token.
+    """
 
     ticket: TicketKey
     node: Annotated[NodeId, KEY]
 
 
 class Through(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Up to which number the author had seen the log of that name (see `log_name`)."""
+    """The highest record number that the author had seen in one log. `log` is the result of `log_name`."""
 
     log: _Digest
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
@@ -126,11 +143,11 @@ class Through(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 Places: TypeAlias = Annotated[tuple[Through, ...], Meta(max_length=LOGS_NAMED_MAX)]
 Kept: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=KEPT_MAX)]
-"""Admissions that the author knew, with tickets that the act makes void for others, by their records' digests."""
+"""Record digests of the admissions that stay valid although the action invalidates their join tokens."""
 
 
 class Appointed(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
-    """The member has this role from now on: for all that its logs say beyond `through`."""
+    """The body of a record that changes a member's role, for all of its records after `log_positions`."""
 
     member: Annotated[MemberId, KEY]
     role: Role
@@ -140,7 +157,10 @@ class Appointed(msgspec.Struct, frozen=True, array_like=True, tag="appointed"):
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
-    """The member is out for good. What its nodes wrote up to `through` stays, all later is void."""
+    """The body of a record that permanently removes a member.
+
+    Records that the member's nodes wrote up to `log_positions` stay valid, and later ones are invalid.
+    """
 
     member: Annotated[MemberId, KEY]
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
@@ -151,7 +171,10 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
 
 
 class Retired(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
-    """The computer is out for good: given away, lost, or its owner left with it. As `Removed`, of one node."""
+    """The body of a record that permanently removes one node.
+
+    Its records after `log_positions` are invalid.
+    """
 
     node: Annotated[NodeId, KEY]
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
@@ -162,7 +185,7 @@ class Retired(msgspec.Struct, frozen=True, array_like=True, tag="retired"):
 
 
 class Revoked(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
-    """The ticket that `author` made admits nobody any more; who is in `kept` stays."""
+    """The body of a record that revokes a join token of `author`. Only the listed admissions stay valid."""
 
     author: Annotated[NodeId, KEY]
     ticket: TicketKey
@@ -171,7 +194,7 @@ class Revoked(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
 
 
 class Renamed(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
-    """The member, or else the node, is called so. Of several the greatest `revision` counts."""
+    """The body of a record that renames a member or a node. The highest `revision` wins."""
 
     subject: Annotated[bytes, KEY]
     is_member: bool
@@ -181,7 +204,10 @@ class Renamed(msgspec.Struct, frozen=True, array_like=True, tag="renamed"):
 
 
 Act: TypeAlias = Appointed | Removed | Retired | Revoked
-"""What changes authority. Acts name each other's digests as their past, so their order is no matter of clocks."""
+"""A change of authority.
+
+Actions list the digests of earlier actions, so their order does not depend on clocks.
+"""
 Body: TypeAlias = Founding | Ticket | Admitted | Settled | Act | Renamed
 KINDS: tuple[str, ...] = (
     "founding",
@@ -200,7 +226,7 @@ _decoder: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
 
 @shared
 def decode_body(kind: str, data: bytes) -> Body | None:
-    """The body, or None when this version does not understand it."""
+    """Decode a membership record's body. Return None if it is malformed or its kind is unknown."""
     if kind not in KINDS:
         return None
     try:
@@ -211,17 +237,21 @@ def decode_body(kind: str, data: bytes) -> Body | None:
 
 
 def kind_of(body: Body) -> str:
-    """The kind in the record's key."""
+    """Return the kind that the key of a record with this body contains."""
     return str(body.__struct_config__.tag)
 
 
 def key_of(body: Body) -> Key:
-    """The key that a record with this body has."""
+    """Return the content-addressed record key for `body`."""
     return Key(kind_of(body), digest(encode_body(body))[:SUBJECT_BYTES])
 
 
 def check_record(record: Record) -> None:
-    """Raise `ValueError` unless the record's key names its body: no record may replace a different one."""
+    """Check that a record is in the membership topic and that its key contains the digest of its body.
+
+    Raises:
+        ValueError: If not. Such a record could replace a different one.
+    """
     if record.log.topic != TOPIC_MEMBERSHIP:
         raise ValueError("not a membership record")
     if record.key.subject != digest(record.body)[:SUBJECT_BYTES]:
@@ -229,32 +259,32 @@ def check_record(record: Record) -> None:
 
 
 def group_id_of(founding: bytes) -> GroupId:
-    """The id of the group that this founding body begins."""
+    """Return the group id, which is the digest of the encoded bootstrap body."""
     return GroupId(digest(founding))
 
 
-# The statements that members, nodes and tickets sign.
+# The statements that members, nodes and join tokens sign.
 
 
 def sign_founding(founding: Founding, member: SecretKey) -> Founding:
-    """The same with the founder's signature."""
+    """Return a copy of `bootstrap` that is signed with the founding member's key."""
     return msgspec.structs.replace(founding, certificate=member.sign(_founding_statement(founding)))
 
 
 def founding_holds(founding: Founding) -> bool:
-    """Whether the founder signed it and its names are such as may stand in a group."""
+    """Return whether the founder's signature and the group, member and node names are valid."""
     names = (founding.group_name, founding.member_name, founding.node_name)
     signed = verify(founding.member, _founding_statement(founding), founding.certificate)
     return signed and all(is_name(name) for name in names)
 
 
 def certify(group: GroupId, member: SecretKey, node: NodeId) -> bytes:
-    """The member's signature that says: this node is mine, in this group."""
+    """Return the signature with which `member` certifies that it owns `node` in `group`."""
     return member.sign(_certificate_statement(group, node))
 
 
 def certificate_holds(group: GroupId, member: MemberId, node: NodeId, certificate: bytes) -> bool:
-    """Whether `certify` made this."""
+    """Return whether `certificate` is the signature of `member` that it owns `node` in `group`."""
     return verify(member, _certificate_statement(group, node), certificate)
 
 
@@ -267,7 +297,12 @@ def sign_claim(
     member: SecretKey | None,
     member_name: str,
 ) -> JoinClaim:
-    """Make the claim of a joining node; `member` is None with a ticket for the inviter's own computer."""
+    """Build a joining node's claim and sign it with the join token's key.
+
+    Args:
+        author: The node that created the join token.
+        member: The new member's key, or None if the token adds a node for an existing member.
+    """
     member_id = MemberId(member.public) if member else MemberId(b"")
     claim = JoinClaim(
         ticket=ticket.public,
@@ -283,12 +318,12 @@ def sign_claim(
 
 
 def consent(group: GroupId, claim: JoinClaim, node: SecretKey) -> JoinClaim:
-    """The same with the signature of the node that it is about."""
+    """Return a copy of `claim` that is also signed with the joining node's own key."""
     return msgspec.structs.replace(claim, consent=node.sign(_consent_statement(group, claim)))
 
 
 def claim_holds(group: GroupId, claim: JoinClaim) -> bool:
-    """Whether all its signatures hold and the names are such as may stand in a group."""
+    """Return whether all signatures and names in a join claim are valid."""
     names_hold = is_name(claim.node_name) and (claim.own_computer or is_name(claim.member_name))
     if not names_hold or not verify(claim.ticket, _claim_statement(group, claim), claim.signature):
         return False
@@ -319,7 +354,10 @@ def _claim_statement(group: GroupId, claim: JoinClaim) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """A membership record beside its decoded body, whose own signatures hold. `log` is the name of its log."""
+    """A membership record with its decoded body, whose inner signatures are verified.
+
+    `log` is its log's name.
+    """
 
     record: Record
     body: Body
@@ -327,29 +365,35 @@ class Fact:
 
     @property
     def author(self) -> NodeId:
+        """The node that wrote the record."""
         return self.record.log.node
 
     @property
     def number(self) -> int:
+        """The record's sequence number in its log."""
         return self.record.number
 
     @property
     def past(self) -> Heads:
-        """The acts that the author names as known."""
+        """The digests of the latest administrative actions that the author knew."""
         return () if isinstance(self.body, Founding | Settled) else self.body.past
 
     @property
     def is_act(self) -> bool:
+        """Whether the fact is a role change, a removal or a token revocation."""
         return isinstance(self.body, Appointed | Removed | Retired | Revoked)
 
     @property
     def order(self) -> tuple[Stamp, bytes, int, bytes]:
-        """A total order in which most facts come after what they stand on. Decides nothing."""
+        """A total order in which most facts follow their dependencies. It does not decide validity."""
         return (self.record.stamp, self.log, self.number, self.record.digest)
 
 
 def read_fact(group: GroupId, record: Record) -> Fact | None:
-    """Decode a record and judge the signatures inside its body; None when it says nothing to this version."""
+    """Decode a membership record and verify the signatures in its body.
+
+    Return None if it is invalid or unknown.
+    """
     body = decode_body(record.key.kind, record.body)
     match body:
         case None:
@@ -367,18 +411,18 @@ def read_fact(group: GroupId, record: Record) -> Fact | None:
 
 
 def in_order(facts: Iterable[Fact]) -> tuple[Fact, ...]:
-    """The facts without repetitions, in their total order."""
+    """Return the facts without duplicates, ordered by `sort_key`."""
     return tuple(sorted({fact.record.digest: fact for fact in facts}.values(), key=lambda fact: fact.order))
 
 
 def covers(ticket: Ticket, admitted: Admitted) -> bool:
-    """Whether the ticket is of the sort that was used, and had not expired then."""
+    """Return whether the token is of the type that the admission claims and had not expired at that time."""
     same_sort = ticket.own_computer == admitted.claim.own_computer
     return same_sort and admitted.admitted_s <= ticket.expires_s
 
 
 def role_to_invite(ticket: Ticket) -> Role:
-    """What a member has to be, to make this ticket."""
+    """Return the lowest role that a member needs to create this join token."""
     if ticket.own_computer:
         own = ticket.member in (b"", ticket.inviter)
         return Role.GUEST if own else Role.ADMINISTRATOR
@@ -386,14 +430,14 @@ def role_to_invite(ticket: Ticket) -> Role:
 
 
 ActSet: TypeAlias = int
-"""A set of acts: bit i is the i-th of all facts."""
+"""A bit set of administrative actions. Bit i stands for the fact at index i of the sorted facts."""
 
 
 class Lineage:
-    """Which acts the author of each fact knew, directly or through others that knew them.
+    """The hash DAG of administrative actions, which gives the causal past of each fact.
 
-    Acts name the digests of the newest acts that their author knew. Digests make no circles, so the acts are a graph without
-    circles whatever anybody writes; an act that is named and not held is passed over until it arrives.
+    Each fact lists the digests of the latest actions that its author knew. Digests cannot form cycles, so the
+    graph is acyclic even with malicious authors. A listed action that has not arrived yet is skipped.
     """
 
     def __init__(self, facts: Sequence[Fact]) -> None:
@@ -404,27 +448,27 @@ class Lineage:
             self._trace(place)
 
     def known_to(self, place: int) -> ActSet:
-        """The acts in the causal past of that fact."""
+        """Return the administrative actions in the causal past of the fact at `index`."""
         known = self._known[place]
         assert known is not None
         return known
 
     def up_to(self, heads: Sequence[bytes]) -> ActSet:
-        """These acts, and all that they knew."""
+        """Return the actions with the record digests `heads`, together with their causal past."""
         known: ActSet = 0
         for place in [self._places[one] for one in heads if one in self._places]:
             known |= self.known_to(place) | 1 << place
         return known
 
     def heads(self) -> tuple[bytes, ...]:
-        """The digests of the acts that no other act knew, sorted."""
+        """Return the sorted digests of the actions that are in no other action's past."""
         covered: ActSet = 0
         for place in self._places.values():
             covered |= self.known_to(place)
         return tuple(sorted(one for one, place in self._places.items() if not covered >> place & 1))
 
     def _trace(self, start: int) -> None:
-        # Depth first without recursion: a chain of acts may be longer than Python's stack.
+        # The depth-first search is iterative because a chain of actions may exceed Python's recursion limit.
         stack = [start]
         while stack:
             place = stack[-1]
@@ -444,7 +488,7 @@ class Lineage:
 
 
 def members_of(acts: ActSet) -> Iterator[int]:
-    """The places in a set of acts, ascending."""
+    """Yield the indexes of the set bits of `actions` in ascending order."""
     while acts:
         lowest = acts & -acts
         yield lowest.bit_length() - 1

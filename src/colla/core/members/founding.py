@@ -1,4 +1,4 @@
-"""How a group begins: its first record, made before there is any node to run it."""
+"""Creates the first record of a new group, before any of its nodes runs."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from colla.model.record import TOPIC_MEMBERSHIP, Log, Payload, Record, Stamp, en
 
 
 class Founded(msgspec.Struct, frozen=True):
-    """A new group: its id and the records to store before the founder's node starts for the first time."""
+    """A new group's id, and the records to store before the founder's node first starts."""
 
     group: GroupId
     records: tuple[Record, ...]
     writes: tuple[Write, ...]
-    """What to `apply` to the founder's empty `Durable`, so that its record book goes on with this log."""
+    """The writes to apply to the founder's empty `Durable`, so that its record set continues this log."""
 
 
 def found(
@@ -35,7 +35,11 @@ def found(
     rng: Random,
     now: Instant,
 ) -> Founded:
-    """Found a group. Raises `CollaError("bad_name")` when one of the names is no DNS label."""
+    """Create a new group by signing its bootstrap record with the founder's member and node keys.
+
+    Raises:
+        CollaError: `bad_name` if a name is not a valid DNS label.
+    """
     body = Founding(
         group_name=check_name("group", group_name),
         election=election,

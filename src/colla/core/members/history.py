@@ -1,6 +1,6 @@
-"""What the membership records tell when they are read as a story: who came, by whom, who went, and what those may have taken along.
+"""The audit log of the membership: who joined, who invited them, who left, and which secrets they may know.
 
-Only facts that count are told. Times are the word of their authors, and decide nothing.
+Only valid facts are reported. Timestamps come from the authors' clocks and decide nothing.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from colla.model.service import SealedSecret, Service
 
 
 def history(roster: Roster) -> Iterator[tuple[Fact, str, str]]:
-    """The founding, each admission and each act: the fact, a stable kind, and a text for people."""
+    """Yield (fact, stable event kind, description) for the group's creation, each admission and each
+    administrative action.
+    """
 
     def called(subject: bytes) -> str:
         return roster.called.get(subject) or short(subject)
@@ -65,7 +67,11 @@ def history(roster: Roster) -> Iterator[tuple[Fact, str, str]]:
 def gone_with(
     roster: Roster, service: Service, secret: SealedSecret, given: Collection[NodeId]
 ) -> list[NodeId]:
-    """The computers that may know the secret and went since it was set. `given` are known to have got keys of the service."""
+    """Return the nodes that were removed after `secret` was set and may know its value.
+
+    Args:
+        key_recipients: Nodes that are known to have received keys of the service.
+    """
     roles = roster.roles
     known = roles.lineage.up_to(secret.past)
     readers = [*given, *(key.node for key in secret.keys)]

@@ -1,7 +1,8 @@
-"""The membership as this node knows it: the view that all rooms read, the proof of who belongs, and who may change it.
+"""This node's view of the membership, membership proofs, and permission checks for changes.
 
-The one writer of `MembershipView`. Decoding and judging a record's signatures is done once per record; resolving
-is repeated whenever the set of records changed (`refresh`), and is a pure function of that set.
+`Membership` is the only writer of `MembershipView`. It decodes each record and verifies its signatures once.
+It resolves the membership again whenever the records change; the result is a pure function of the set of
+records.
 """
 
 from __future__ import annotations
@@ -45,17 +46,20 @@ from colla.model.record import TOPIC_MEMBERSHIP, Log, Record
 FINGERPRINT_BYTES = 8
 HEARD_CELL_PREFIX = "first-heard/"
 ROSTERS_MAX = 64
-"""Of those that simulated nodes share; then all are forgotten at once."""
+"""The size of the roster cache that simulated nodes share. A full cache is cleared."""
 
 
 class HeldRecords(Protocol):
-    """What membership reads of the record book."""
+    """The part of the record set's interface that `Membership` reads."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]: ...
 
 
 class Membership:
-    """Implements `views.MembershipView`. Call `refresh` after records of the membership topic changed."""
+    """The group's members and nodes, resolved from the local records. Implements `views.MembershipView`.
+
+    Call `refresh` after the records of the membership topic have changed.
+    """
 
     def __init__(self, group: GroupId, records: HeldRecords, quarantine: Quarantine = NO_QUARANTINE) -> None:
         self.group = group
@@ -66,22 +70,25 @@ class Membership:
         self._fingerprint = b""
         self._roster = Roster()
         self.rosters: dict[bytes, Roster] | None = None
-        """Where simulations keep what other nodes of the process have resolved, by what they held."""
+        """A cache of resolved rosters that simulated nodes share, keyed by a hash of the records."""
         self._nodes: tuple[NodeInfo, ...] = ()
         self._members: tuple[MemberInfo, ...] = ()
         self._unsettled: dict[NodeId, tuple[tuple[TicketKey, NodeId], ...]] = {}
         self.newcomers: dict[MemberId, MemberId] = {}
-        """Who invited each of those that are new. Written by `Newcomers`."""
+        """Maps each recently joined member to its inviter. `NewMemberTracker` writes it."""
         self.refresh()
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
-        """Records changed, perhaps ones about who belongs."""
+        """Resolve the membership again if membership records changed, and report a different result."""
         concerned = any(change.topic == TOPIC_MEMBERSHIP for change in changes)
         return [MembershipChanged()] if concerned and self.refresh() else []
 
     def refresh(self) -> bool:
-        """Resolve anew if the records changed; True when who belongs, or how they are called, changed."""
+        """Resolve the membership again if its records changed.
+
+        Return whether members, nodes, roles or names changed.
+        """
         records = self._records.all_records(TOPIC_MEMBERSHIP)
         held = tuple(record.digest for record in records)
         if held == self._held and self._fingerprint:
@@ -90,7 +97,7 @@ class Membership:
         self._fingerprint = digest(b"".join(sorted(held)))[:FINGERPRINT_BYTES]
         facts = {record.digest: self._fact(record) for record in records}
         self._facts = facts
-        # Should judging fail, who belonged before belongs on.
+        # If resolution raises, the previous roster stays in effect.
         roster = self._quarantine.read(
             "the membership", self.group, lambda: self._resolve(facts), self._roster
         )
@@ -105,7 +112,7 @@ class Membership:
 
     @property
     def group_name(self) -> str:
-        """Empty while the founding record is not here (a node that is joining)."""
+        """The group's name, or "" while a joining node lacks the bootstrap record."""
         return self._roster.founding.group_name if self._roster.founding else ""
 
     @property
@@ -134,54 +141,62 @@ class Membership:
 
     @property
     def roster(self) -> Roster:
-        """All that was resolved, to be read only."""
+        """The complete resolved membership. Callers must not modify it."""
         return self._roster
 
-    # What counts.
+    # Validity of records.
 
     def through(self, log: Log) -> int | None:
-        """Up to which number the records of this log count: None for all, 0 for none.
+        """Return the highest valid record number of `log`: None if all records are valid, 0 if none is.
 
-        None of them counts when the author is no member's node (yet), or lost a raced ticket; of a node or a member
-        that is out only what whoever removed it had seen.
+        No record is valid if the author is not a member's node yet, or lost the race for a join token. For a
+        removed node or member, only the records that the remover had seen are valid.
         """
         return self._roster.through(log)
 
     def writer(self, record: Record) -> Writer | None:
-        """Whose word a record is, with the role that the member had there; None when it does not count."""
+        """Return the member who wrote `record` and its role at that time, or None if the record is
+        invalid.
+        """
         return self._roster.writer(record)
 
     def has_room(self, node: NodeId, computers_max: int) -> bool:
-        """Whether records of the node are kept as a member's: it belongs, or belonged once, to one who has not too many."""
+        """Return whether `node` is among the first `nodes_max` nodes, current or former, of its member.
+
+        Only the records of such nodes count against the member's quota instead of the one for unknown
+        authors.
+        """
         belonging = self._roster.roles.first_belonging(node)
         return belonging is not None and self._roster.roles.is_among_eldest(belonging, computers_max)
 
     def void_authors(self) -> tuple[NodeId, ...]:
-        """Nodes that were admitted and do not belong (any more). Sorted."""
+        """Return the nodes that were admitted once but do not belong now, sorted."""
         return tuple(sorted(self._roster.former_nodes))
 
     def former(self, node: NodeId) -> Former | None:
-        """Why this node does not belong although it was admitted; None when it was not, or belongs."""
+        """Return why an admitted node no longer belongs, or None if it belongs or was never admitted."""
         return self._roster.former_nodes.get(node)
 
     def former_member(self, member: MemberId) -> Former | None:
-        """Why this member does not belong any more; None when it never did, or does."""
+        """Return why a member no longer belongs, or None if it belongs or never did."""
         return self._roster.former_members.get(member)
 
     def former_members(self) -> tuple[tuple[MemberId, Former], ...]:
-        """Who was removed or left, sorted by id."""
+        """Return the members who were removed or left, with the reasons, sorted by id."""
         return tuple(sorted(self._roster.former_members.items()))
 
     def nodes_of(self, member: MemberId) -> tuple[NodeId, ...]:
-        """All nodes that are or ever were the member's, eldest first."""
+        """Return the member's current and former nodes, most senior first."""
         roles = self._roster.roles
         return tuple(roles.nodes_of(member)) if roles.knows(member) else ()
 
     def nodes_beside(self, node: NodeId) -> tuple[NodeId, ...]:
-        """All nodes whose records fill the same allowance as this one's, itself included: all that ever were its member's.
+        """Return all nodes whose records share a storage quota with those of `node`, including `node`.
 
-        The newcomers who count to one member have one allowance together, beside that member's own: so they cannot silence
-        their inviter. Administrators, and whom those invited, have their own; who is removed makes room for the others.
+        Normally these are the current and former nodes of its member. New members who are accounted to the
+        same inviter share one quota. It is separate from the inviter's, so they cannot stop the inviter from
+        writing. Administrators and the members whom they invited each have their own quota. A removed member
+        no longer counts against the others.
         """
         belonging = self._roster.roles.first_belonging(node)
         if belonging is None:
@@ -197,10 +212,12 @@ class Membership:
             each for one in beside if self.counts_to(one, *trusted) == inviter for each in self.nodes_of(one)
         )
 
-    # Who invited whom.
+    # Invitations.
 
     def arrivals(self) -> dict[MemberId, tuple[MemberId, float]]:
-        """Of all who ever were invited: by whom, and when they are said to have come (Unix time)."""
+        """Map each invited member, current or former, to its inviter and its reported admission time (Unix
+        time).
+        """
         roles = self._roster.roles
         return {
             member: (roles.grounds[belonging].parents[0][1], self.admitted_s(belonging[0]))
@@ -210,7 +227,7 @@ class Membership:
         }
 
     def admitted_s(self, node: NodeId) -> float:
-        """When the node is said to have come (Unix time); infinite for one that never did."""
+        """Return the node's reported admission time as Unix time, or infinity if it was never admitted."""
         belonging = self._roster.roles.first_belonging(node)
         if belonging is None:
             return math.inf
@@ -225,7 +242,10 @@ class Membership:
         return member
 
     def invited_by(self, member: MemberId, but: MemberId) -> list[MemberId]:
-        """The members whom it invited, whom those did, and so on, also through former ones; not `but`, nor through it."""
+        """Return the current members whom `member` invited, directly or through current or former members.
+
+        The search skips `excluded` and everyone who was invited through it.
+        """
         invited: dict[MemberId, list[MemberId]] = {}
         for one, (inviter, _) in self.arrivals().items():
             if one not in (member, but):
@@ -235,53 +255,63 @@ class Membership:
             found += invited.pop(one, [])
         return [one for one in found if one in self._roster.members]
 
-    # For who writes membership records.
+    # For writers of membership records.
 
     @property
     def heir(self) -> MemberId | None:
-        """Who is administrator only because nobody is appointed."""
+        """The member who acts as administrator because the group has no appointed one, or None."""
         return self._roster.heir
 
     def heads(self) -> tuple[bytes, ...]:
-        """The newest acts known here: the causal past of what this node writes next."""
+        """Return the digests of the latest known administrative actions, the causal past of the next
+        record.
+        """
         return self._roster.heads
 
     def acts(self) -> tuple[Fact, ...]:
-        """All acts held, valid or not."""
+        """Return all stored administrative actions, valid or not."""
         return self._roster.acts
 
     def valid_acts(self) -> tuple[bytes, ...]:
-        """The digests of the records of the acts that count, in a fixed order."""
+        """Return the record digests of the valid administrative actions, in a deterministic order."""
         return self._roster.valid_acts
 
     def revision(self, subject: bytes) -> int:
-        """The greatest revision of a name of the member or node."""
+        """Return the highest rename revision of the member or node with id `subject`, or 0 if there
+        is none.
+        """
         return self._roster.renamings.get(subject, 0)
 
     def role(self, member: MemberId) -> Role | None:
-        """The member's role now; None for who is none."""
+        """Return the member's current role, or None if it is not a member."""
         info = self._roster.members.get(member)
         return Role(info.role) if info is not None else None
 
-    # Tickets and proofs, for `Admission`.
+    # Join tokens and proofs, for `AdmissionController`.
 
     def fingerprint(self) -> bytes:
-        """Eight bytes that are equal on nodes which hold the same membership records."""
+        """Return an 8-byte hash that is equal on nodes that store the same membership records."""
         return self._fingerprint
 
     def ticket(self, author: NodeId, ticket: TicketKey) -> TicketStanding | None:
-        """The ticket, when it was its author's to make."""
+        """Return the status of a join token, or None if it is unknown or `author` was not allowed to create
+        it.
+        """
         return self._roster.tickets.get((author, ticket))
 
     def tickets(self) -> tuple[tuple[NodeId, TicketKey, TicketStanding], ...]:
-        """All tickets, sorted by author and key."""
+        """Return (author, token key, status) for every join token, sorted by author and key."""
         return tuple((*ticket, standing) for ticket, standing in sorted(self._roster.tickets.items()))
 
     def unsettled(self, author: NodeId) -> tuple[tuple[TicketKey, NodeId], ...]:
-        """Tickets of `author` that others admitted somebody with, and who came next as far as is known."""
+        """Return the (token key, node) pairs of admissions that `author` still has to confirm for its join
+        tokens.
+
+        The earliest admissions are chosen, up to each token's remaining uses.
+        """
         known = self._unsettled.get(author)
         if known is None:
-            # Asked after every session; it follows from the roster alone.
+            # This is called after every session and depends only on the roster, so it is cached.
             known = self._unsettled[author] = self._look_for_unsettled(author)
         return known
 
@@ -300,11 +330,16 @@ class Membership:
         return tuple(sorted(waiting))
 
     def proof_of(self, *nodes: NodeId) -> tuple[Record, ...]:
-        """The records by which these nodes belong, each after those it stands on: founding record first."""
+        """Return the chain of records that proves that `nodes` belong, in dependency order from the bootstrap
+        record.
+        """
         return self._enough(proof(self._roster, nodes), nodes, belong=True)
 
     def proof_against(self, node: NodeId) -> tuple[Record, ...]:
-        """The records by which this node does not belong any more, with those that they stand on; none if it does."""
+        """Return the records that prove the removal of `node`, with their dependencies.
+
+        Empty if it was not removed.
+        """
         belonging = self._roster.roles.first_belonging(node)
         if belonging is None or node in self._roster.nodes:
             return ()
@@ -318,7 +353,7 @@ class Membership:
         return self._enough(proof(self._roster, (node,), ends), (node,), belong=False) if ends else ()
 
     def suppose(self, more: Iterable[Record]) -> Roster:
-        """Who would belong if these records were held as well. Changes nothing."""
+        """Return the roster that would result if the records `more` were stored too, without storing them."""
         facts = dict(self._facts)
         for record in more:
             if record.digest not in facts:
@@ -339,9 +374,9 @@ class Membership:
     def _enough(
         self, records: tuple[Record, ...], nodes: Sequence[NodeId], *, belong: bool
     ) -> tuple[Record, ...]:
-        """These records, or everything when they would be judged otherwise by somebody who has nothing else.
+        """Return `records` if they suffice as a proof on their own, and otherwise all membership records.
 
-        What made an act void may be no part of a chain; so where acts contradict each other a chain may prove too little.
+        When actions conflict, a chain may omit the record that invalidated one of them.
         """
         if not self._roster.acts:
             return records
@@ -359,15 +394,16 @@ class Membership:
 
 
 def _essence(roster: Roster) -> tuple[object, ...]:
-    """What others look at: when it changes they have to look again."""
+    """Return the parts of the roster whose change other subsystems must be notified of."""
     return (roster.nodes, roster.members, roster.former_nodes, roster.former_members, roster.valid_acts)
 
 
 class Newcomers:
-    """Knows who is new, and so counts to who invited it: else anybody could invite himself for share after share.
+    """Tracks which members joined recently, so that their resource use is accounted to their inviter.
 
-    When somebody came is the word of the computer that let them in, which may lie. So a computer that has belonged for a while, and
-    first hears of a member long after that time, notes on its disk when it did, and counts from there.
+    This prevents a Sybil attack in which a member invites itself repeatedly to gain more shares. The
+    admitting node reports the admission time and may lie. An established node that first learns of a member
+    long after that time therefore stores when it did, and counts from then.
     """
 
     def __init__(self, setting: Setting, membership: Membership, book: RecordBook) -> None:
@@ -383,13 +419,13 @@ class Newcomers:
 
     @hears(RoundBegan)
     def round_began(self, now: Instant) -> None:
-        """Somebody may be new no more."""
+        """Refresh the set of new members if one of them has stopped being new."""
         if now.wall_s >= self._next_s:
             self.look(now)
 
     @hears(MembershipChanged)
     def look(self, now: Instant) -> None:
-        """Find out who is new."""
+        """Recompute which members count as new."""
         long_ago_s = now.wall_s - self._config.arrival_doubt_s
         settled = self._membership.admitted_s(self._setting.me) < long_ago_s
         self._membership.newcomers, self._next_s = {}, math.inf
@@ -398,7 +434,7 @@ class Newcomers:
                 heard_s = self._since_s[member] = max(0, int(now.wall_s))
                 self._setting.outbox.persist(StoreCell(HEARD_CELL_PREFIX + member.hex(), heard_s.to_bytes(8)))
             until_s = self._since_s.setdefault(member, at_s) + self._config.newcomer_s
-            # `not >=` holds also for what is no number.
+            # Unlike `<`, `not >=` is also true for NaN.
             if not now.wall_s >= until_s:
                 self._membership.newcomers[member] = inviter
                 self._next_s = min(self._next_s, until_s)
@@ -406,15 +442,15 @@ class Newcomers:
 
 
 Seen: TypeAlias = Callable[[Sequence[NodeId]], Sequence[tuple[bytes, int]]]
-"""The logs of these nodes, by name, and the highest number of each that is held here."""
+"""Returns (log name, highest locally stored record number) for each log of the given nodes."""
 
 
 class Administering:
-    """What this node's member may do about members, computers and tickets: makes the bodies to write, or says why not.
+    """Checks this member's permissions and builds the record bodies for membership changes.
 
-    Every body names what this node knows at that moment: the newest acts, up to where it had seen the logs of whom the act is
-    about, and the joiners that may stay. Each call raises `CollaError` when its member may not do it. These refusals are for
-    honest people: what another program writes in spite of them is void by `resolution`.
+    Each body captures what this node knows: the latest administrative actions, its positions in the affected
+    logs, and the admissions that stay valid. Methods raise `CollaError` if the change is not allowed. These
+    checks only give users clear errors; `resolution` invalidates records that bypass them.
     """
 
     def __init__(self, node: NodeId, membership: Membership, seen: Seen) -> None:
@@ -423,7 +459,11 @@ class Administering:
         self._seen = seen
 
     def appoint(self, member: MemberId, role: Role) -> Appointed:
-        """Give the member another role. Raises `not_allowed`, `not_found`, `last_administrator`, `no_change`."""
+        """Return the record body that gives `member` a new role.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found`, `last_administrator` or `no_change`.
+        """
         info = self._member(member)
         if self._me().id != member or role.rank > Role(info.role).rank:
             self._must_administer("give roles")
@@ -434,12 +474,16 @@ class Administering:
         return self.appointed(member, role)
 
     def appointed(self, member: MemberId, role: Role) -> Appointed:
-        """The same without asking whether it is allowed."""
+        """Return the record body that gives `member` a new role, without checking permissions."""
         nodes = self._membership.nodes_of(member)
         return Appointed(member, role, self._places(nodes), self._kept(nodes), self._past())
 
     def remove(self, member: MemberId, reason: str, now: Instant) -> Removed:
-        """Remove the member for good. Raises `not_allowed`, `not_found`, `last_administrator`, `too_long`."""
+        """Return the record body that permanently removes `member` and all of its nodes.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
+        """
         self._member(member)
         if self._me().id != member:
             self._must_administer("remove members")
@@ -449,7 +493,11 @@ class Administering:
         return Removed(member, reason, now.wall_s, self._places(nodes), self._kept(nodes), self._past())
 
     def retire(self, node: NodeId, reason: str, now: Instant) -> Retired:
-        """Take a computer out for good. Raises `not_allowed`, `not_found`, `last_administrator`, `too_long`."""
+        """Return the record body that permanently removes `node` from the group.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
+        """
         info = self._computer(node)
         if self._me().id != info.member:
             self._must_administer("retire computers of others")
@@ -459,9 +507,11 @@ class Administering:
         return Retired(node, reason, now.wall_s, self._places([node]), self._kept([node]), self._past())
 
     def leave(self, now: Instant, *, anyway: bool = False) -> Removed | Retired:
-        """Leave with this computer; with the last one of its member the member leaves too.
+        """Return the record body with which this node leaves the group. A member leaves with its last node.
 
-        Raises `last_administrator` unless it shall be `anyway`: then the most senior member follows.
+        Raises:
+            CollaError: `last_administrator`, unless `force` is set. The most senior member then becomes
+                administrator.
         """
         info = self._computer(self._node)
         nodes = self._membership.nodes_of(info.member)
@@ -473,7 +523,11 @@ class Administering:
         return Removed(info.member, "", now.wall_s, self._places(nodes), self._kept(nodes), self._past())
 
     def revoke(self, author: NodeId, ticket: TicketKey) -> Revoked:
-        """Let a ticket admit nobody any more. Raises `not_allowed`, `not_found`, `no_change`."""
+        """Return the record body that revokes a join token. Nodes that already joined with it stay.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found` or `no_change`.
+        """
         standing = self._membership.ticket(author, ticket)
         if standing is None:
             raise CollaError("not_found", "There is no such ticket.", "`colla tickets` lists them.")
@@ -484,7 +538,11 @@ class Administering:
         return Revoked(author, ticket, _digests(standing)[:KEPT_MAX], self._past())
 
     def rename_member(self, member: MemberId, name: str) -> Renamed:
-        """Call the member otherwise. Raises `not_allowed`, `not_found`, `bad_name`, `name_taken`, `no_change`."""
+        """Return the record body that renames a member.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found`, `bad_name`, `name_taken` or `no_change`.
+        """
         info = self._member(member)
         if self._me().id != member:
             self._must_administer("rename others")
@@ -492,7 +550,11 @@ class Administering:
         return self._renamed(member, True, info.name, check_name("member", name), others)
 
     def rename_computer(self, node: NodeId, name: str) -> Renamed:
-        """Call the computer otherwise. Raises `not_allowed`, `not_found`, `bad_name`, `name_taken`, `no_change`."""
+        """Return the record body that renames a node.
+
+        Raises:
+            CollaError: `not_allowed`, `not_found`, `bad_name`, `name_taken` or `no_change`.
+        """
         info = self._computer(node)
         if self._me().id != info.member:
             self._must_administer("rename computers of others")
@@ -500,14 +562,20 @@ class Administering:
         return self._renamed(node, False, info.name, check_name("computer", name), others)
 
     def inherit(self) -> Appointed | None:
-        """If nobody is administrator and this node's member is the one to follow: its appointment."""
+        """Return the body that appoints this node's member administrator if it is the acting one, or else
+        None.
+        """
         me = self._membership.owner_of(self._node)
         if me is None or me != self._membership.heir:
             return None
         return self.appointed(me, Role.ADMINISTRATOR)
 
     def may_invite(self, role: Role, own_computer: bool, member: MemberId) -> None:
-        """Raise `not_allowed` unless this node's member may make such a ticket, `not_found` for an unknown member."""
+        """Check that this node's member may create a join token with these properties.
+
+        Raises:
+            CollaError: `not_allowed`, or `not_found` if `member` is unknown.
+        """
         me = self._me()
         if member and member != me.id:
             self._member(member)
@@ -521,7 +589,7 @@ class Administering:
                 "Ask a member to do it, or an administrator for another role.",
             )
 
-    # Inside.
+    # Helpers.
 
     def _me(self) -> MemberInfo:
         owner = self._membership.owner_of(self._node)
@@ -550,7 +618,7 @@ class Administering:
         raise CollaError("not_allowed", f"Only administrators can {what}.", hint)
 
     def _administrators(self) -> list[MemberInfo]:
-        """Those who have a computer left."""
+        """Return the administrators who still have a node."""
         with_computer = {info.member: None for info in self._membership.nodes()}
         return [
             info
@@ -559,7 +627,9 @@ class Administering:
         ]
 
     def _keep_an_administrator(self, losing: MemberId, hint: str) -> None:
-        """Raise `last_administrator` if others stay behind without one."""
+        """Raise `last_administrator` if the remaining members would have no administrator without
+        `losing`.
+        """
         staying = [info for info in self._membership.members() if info.id != losing]
         if staying and [info.id for info in self._administrators()] == [losing]:
             name = self._member(losing).name
@@ -589,7 +659,7 @@ class Administering:
         return tuple(sorted(seen))[:LOGS_NAMED_MAX]
 
     def _kept(self, nodes: Sequence[NodeId]) -> Kept:
-        """The joiners with tickets of these nodes, of whom this one knows."""
+        """Return the digests of the known admissions that used join tokens created by `nodes`."""
         kept: list[bytes] = []
         for author, _, standing in self._membership.tickets():
             if author in nodes:

@@ -1,12 +1,15 @@
-"""Passes: with one, a phone or a visitor without a node uses services in the name of the member who gave it (decision 0043).
+"""Access tokens, with which a phone or a visitor without a node uses services on a member's behalf.
 
-A pass is a key that is made from a password. The group knows its public half, by a record that says for what and until when; the
-password is kept nowhere. Invariants:
+A token is a key pair derived from a password. A record publishes its public key, its scope and its expiry;
+the password is stored nowhere. See decision 0043.
 
-- A pass counts while the computer that gave it belongs, until it expires by the clock of who judges, or its giver or an
-  administrator has revoked it.
-- Only who knows the password can write a record that gives it; given by two computers, it counts for neither.
-- What a gateway shows to a serving node is good from that gateway for that service, and tells nothing of the password.
+Invariants:
+- A token is valid while the issuing node belongs to the group, until it expires by the verifier's clock or
+  its issuer or an administrator revokes it.
+- Only someone who knows the password can write the record that issues a token. A token that two nodes issue
+  is invalid.
+- The proof that a gateway sends to a serving node is valid only for that gateway and service, and reveals
+  nothing about the password.
 """
 
 from __future__ import annotations
@@ -39,16 +42,19 @@ SERVICES_MAX = 32
 BODY_BYTES_MAX = 2048
 LASTS_S_MAX = 366 * 24 * 3600
 EXPIRES_S_MAX = 10**11
-"""Every calendar has that."""
+"""An upper limit for Unix time that every date library can represent."""
 PASSWORD_LETTERS = 20
-"""Of 32 each: 100 bits, since everybody in the group can test guesses."""
+"""Base32 characters, which make 100 bits. Every member can test guesses offline."""
 PROOFS_KEPT = 256
 
 Fate = Literal["valid", "expired", "revoked", "void"]
 
 
 class Given(msgspec.Struct, frozen=True):
-    """The record of a pass, whose subject is its public key. No `services`: all. `proof`: see `consent`."""
+    """The body of the record that issues an access token. The record's subject is the token's public key.
+
+    Empty `services` means all services. `proof` is the token's signature over `issuer_statement`.
+    """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     services: Annotated[tuple[ServiceId, ...], Meta(max_length=SERVICES_MAX)]
@@ -57,7 +63,7 @@ class Given(msgspec.Struct, frozen=True):
 
 
 class Pass(msgspec.Struct, frozen=True):
-    """A pass as it stands at one moment."""
+    """An access token and its state at one point in time."""
 
     id: bytes
     given: Given
@@ -67,11 +73,15 @@ class Pass(msgspec.Struct, frozen=True):
     revocation: Record | None
 
     def opens(self, service: ServiceId) -> bool:
+        """Return whether the token is valid and grants access to `service`."""
         return self.fate == "valid" and (not self.given.services or service in self.given.services)
 
 
 class GivePass(Change, frozen=True):
-    """Give the pass of this key. Answer: on how many computers that is kept."""
+    """Request to issue an access token for `key`.
+
+    The response is the number of nodes that store the record.
+    """
 
     writes: ClassVar[str] = TOPIC_PASSES
     key: SecretKey
@@ -81,31 +91,34 @@ class GivePass(Change, frozen=True):
 
 
 class RevokePass(Change, frozen=True):
-    """End a pass. Answer: on how many computers that is kept."""
+    """Request to revoke an access token. The response is the number of nodes that store the revocation."""
 
     writes: ClassVar[str] = TOPIC_PASSES
     id: bytes
 
 
 def password_of(randomness: bytes) -> str:
-    """A password that can be typed on a phone, from at least 13 random bytes."""
+    """Return a password that is easy to type on a phone, made from at least 13 random bytes."""
     letters = b32encode(randomness).decode().lower()
     return "-".join(letters[at : at + 4] for at in range(0, PASSWORD_LETTERS, 4))
 
 
 def key_of(group: GroupId, password: str) -> SecretKey:
-    """The key of whatever was typed: capitals, hyphens and spaces do not matter, and there is no 0 or 1."""
+    """Derive an access token's key from its password.
+
+    Case, hyphens and spaces are ignored. The digits 0 and 1 are read as "o" and "l".
+    """
     letters = password.lower().translate(str.maketrans("01", "ol", "- "))
     return SecretKey(digest(b"colla pass 1" + group + letters.encode(errors="replace")))
 
 
 def consent(giver: NodeId) -> bytes:
-    """What the key of a pass signs in its record."""
+    """Return the bytes that an access token's key signs to bind the token to the issuing node."""
     return b"colla pass given 1" + giver
 
 
 def showing(key: SecretKey, gateway: NodeId, service: ServiceId) -> bytes:
-    """What proves to a serving node that this gateway was shown the pass."""
+    """Return a proof for the serving node that a client presented the token to `gateway` for `service`."""
     return key.public + key.sign(_shown(gateway, service))
 
 
@@ -118,7 +131,7 @@ _verify_once = lru_cache(PROOFS_KEPT)(verify)
 
 
 def register_passes(book: RecordBook, quotas: QuotaConfig) -> None:
-    """Let the book hold them."""
+    """Register the topic of access tokens, with its validator and quota, in the record set."""
     quota = Quota(
         subjects_max=quotas.passes, subject_records_max=quotas.subject_records, body_bytes_max=BODY_BYTES_MAX
     )
@@ -137,7 +150,7 @@ def _check(record: Record) -> None:
 
 
 class Passes:
-    """See the module."""
+    """Issues, revokes, lists and verifies the group's access tokens."""
 
     def __init__(self, setting: Setting, membership: Membership, writes: Writes) -> None:
         self._setting = setting
@@ -146,24 +159,26 @@ class Passes:
         self._writes = writes
 
     def every(self, now: Instant) -> list[Pass]:
-        """All that were ever given, oldest first."""
+        """Return all access tokens, including expired and revoked ones, oldest first."""
         keys = self._records.keys(TOPIC_PASSES, KIND_GIVEN)
         found = [one for key in keys for one in self._with_id(key.subject, now)]
         return sorted(found, key=lambda one: one.record.stamp)
 
     def valid(self, pass_id: bytes, now: Instant) -> Pass | None:
-        """The pass with that public key, if it counts."""
+        """Return the access token whose public key is `token_id`, or None if there is no valid one."""
         return next((one for one in self._with_id(pass_id, now) if one.fate == "valid"), None)
 
     def shown(self, shown: bytes, gateway: NodeId, service: ServiceId, now: Instant) -> Pass | None:
-        """The pass of a `showing`, if that is this gateway's and the pass opens this service."""
+        """Verify a proof from `make_gateway_proof`, and return its token if that grants access to
+        `service`.
+        """
         found = self.valid(shown[:KEY_BYTES], now)
         if found is None or not found.opens(service):
             return None
         return found if _verify_once(found.id, _shown(gateway, service), shown[KEY_BYTES:]) else None
 
     def _with_id(self, pass_id: bytes, now: Instant) -> list[Pass]:
-        """One for each computer that says it gave it."""
+        """Return one token for each node that claims to have issued this key."""
         records = {
             one.log.node: one for one in self._records.versions(TOPIC_PASSES, Key(KIND_GIVEN, pass_id))
         }
@@ -184,14 +199,18 @@ class Passes:
         return found
 
     def _revokes(self, record: Record, giver: MemberId) -> bool:
-        # Whenever a computer of the giver wrote it: retiring that computer brings no pass back.
+        # Any current or former node of the issuer counts, so that removing that node cannot revive the token.
         writer = self._membership.writer(record)
         administers = writer is not None and writer.role.may(Right.ADMINISTER)
         return administers or record.log.node in self._membership.nodes_of(giver)
 
     @hears(GivePass)
     def give(self, request_id: int, request: GivePass, now: Instant) -> None:
-        """Raises `CollaError` (`bad_token`, `not_a_member`)."""
+        """Write the record that issues an access token.
+
+        Raises:
+            CollaError: `bad_pass` for an invalid name, lifetime or service list, or `not_a_member`.
+        """
         self._setting.member()
         name = request.name.strip()
         if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
@@ -211,7 +230,11 @@ class Passes:
 
     @hears(RevokePass)
     def revoke(self, request_id: int, request: RevokePass, now: Instant) -> None:
-        """Raises `CollaError` (`not_allowed`, `not_a_member`)."""
+        """Write the record that revokes an access token.
+
+        Raises:
+            CollaError: `not_allowed` unless the member is the issuer or an administrator, or `not_a_member`.
+        """
         member, role = self._setting.member(), self._membership.role_of(self._setting.me)
         administers = role is not None and role.may(Right.ADMINISTER)
         if not any(administers or one.member == member for one in self._with_id(request.id, now)):

@@ -1,6 +1,6 @@
-"""What the API asks about who belongs: joining, invitations, roles, removals, computers, names and tickets.
+"""Handlers for API requests about membership: joining, invites, roles, removals and renames.
 
-A change becomes one record, made by `membership.Administering`.
+Each change becomes one record, whose body `membership.MembershipAdmin` builds.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from colla.model.record import TOPIC_MEMBERSHIP, encode_body
 
 
 class InvitePerson(Change, frozen=True):
-    """Issue a ticket for `uses` persons, who come with `role`. Answer: `TicketIssued`.
+    """Request to create a join token for `uses` new members with `role`. The response is `JoinTokenIssued`.
 
-    `own_computer` admits further computers of the inviter instead, or of `member`.
+    With `own_node`, the token instead adds nodes for the inviter, or for `member` if that is set.
     """
 
     own_computer: bool = False
@@ -51,14 +51,17 @@ class InvitePerson(Change, frozen=True):
 
 
 class TicketIssued(msgspec.Struct, frozen=True):
-    """The text that lets a person join, and on how many nodes its record is durable."""
+    """A new join token as text, and the number of nodes that durably store its record."""
 
     text: str
     copies: int
 
 
 class JoinGroup(Request, frozen=True):
-    """Join with a ticket. Answer: `GroupJoined`. Only on a node whose group has not admitted it yet."""
+    """Request to join a group with a join token, on a node that is not admitted yet.
+
+    The response is `GroupJoined`.
+    """
 
     ticket: str
     member_seed: bytes
@@ -70,65 +73,68 @@ class JoinGroup(Request, frozen=True):
 
 
 class GroupJoined(msgspec.Struct, frozen=True):
-    """This node belongs to the group now."""
+    """The response when this node has been admitted to the group."""
 
     member: MemberId
     group_name: str
 
 
 class GiveRole(Change, frozen=True):
-    """Let the member be administrator, member or guest from now on. Answer: `GroupChanged`."""
+    """Request to make a member an administrator, a regular member or a guest.
+
+    The response is `GroupChanged`.
+    """
 
     member: MemberId
     role: Role
 
 
 class RemoveMember(Change, frozen=True):
-    """Remove the member with all its computers, for good. Answer: `GroupChanged`."""
+    """Request to permanently remove a member and all of its nodes. The response is `GroupChanged`."""
 
     member: MemberId
     reason: str = ""
 
 
 class RetireComputer(Change, frozen=True):
-    """Take a computer out for good; its owner stays a member. Answer: `GroupChanged`."""
+    """Request to permanently remove a node, whose owner stays a member. The response is `GroupChanged`."""
 
     node: NodeId
     reason: str = ""
 
 
 class RenameMember(Change, frozen=True):
-    """Call a member otherwise. Answer: `GroupChanged`."""
+    """Request to rename a member. The response is `GroupChanged`."""
 
     member: MemberId
     name: str
 
 
 class RenameComputer(Change, frozen=True):
-    """Call a computer otherwise. Answer: `GroupChanged`."""
+    """Request to rename a node. The response is `GroupChanged`."""
 
     node: NodeId
     name: str
 
 
 class RevokeTicket(Change, frozen=True):
-    """Let the ticket admit nobody any more. Answer: `GroupChanged`."""
+    """Request to revoke a join token, so that it admits no more nodes. The response is `GroupChanged`."""
 
     author: NodeId
     ticket: bytes
 
 
 class Depart(Change, frozen=True):
-    """This computer leaves for good, and with a member's last one the member. Answer: `GroupChanged`.
+    """Request that this node permanently leave the group. The response is `GroupChanged`.
 
-    The only administrator leaves `anyway` or not at all.
+    A member leaves with its last node. The only administrator can leave only with `force`.
     """
 
     anyway: bool = False
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """The change is durable on `copies` nodes, this one included."""
+    """The response to a membership change that is durable on `copies` nodes, including this one."""
 
     copies: int
 
@@ -145,7 +151,7 @@ ON_MEMBERSHIP = (
 
 
 class MemberRequests:
-    """See the module."""
+    """Handles API requests to join the group and to change its membership."""
 
     def __init__(
         self,
@@ -169,7 +175,7 @@ class MemberRequests:
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> list[Conclusion]:
-        """Does this node belong now and did not before, or the other way round? Then it gives something else."""
+        """Emit `ContributionChanged` if this node has just joined or stopped belonging to the group."""
         before = self._belongs
         self._belongs = self._membership.node(self._setting.me) is not None
         return [ContributionChanged()] if before != self._belongs else []
@@ -178,7 +184,11 @@ class MemberRequests:
 
     @hears(JoinGroup)
     def join(self, request_id: int, request: JoinGroup, now: Instant) -> list[Conclusion]:
-        """Ask the nodes named in the ticket. Raises `CollaError`: `other_group`, and as `read_ticket`."""
+        """Start joining through the contacts in the join token. The response follows when the attempt ends.
+
+        Raises:
+            CollaError: `other_group`, or an error of `decode_join_token`.
+        """
         identity = self._setting.identity
         ticket = read_ticket(request.ticket)
         if ticket.group != identity.group:
@@ -190,14 +200,14 @@ class MemberRequests:
 
     @hears(Joined)
     def joined(self, peer: NodeId, now: Instant) -> None:
-        """The group admitted this node."""
+        """Allow writes and respond to the join request, now that the group has admitted this node."""
         self._book.opened()
         owner = self._membership.owner_of(self._setting.me) or MemberId(b"")
         self._end_join(GroupJoined(owner, self._membership.group_name))
 
     @hears(JoinRefused)
     def join_refused(self, code: str, text: str, now: Instant) -> None:
-        """The group did not admit this node."""
+        """Respond to the join request with the reason for the rejection."""
         self._end_join(Refusal(code, text))
 
     def _end_join(self, result: GroupJoined | Refusal) -> None:
@@ -205,11 +215,15 @@ class MemberRequests:
             self._setting.outbox.put(Answer(self._joining, result))
             self._joining = None
 
-    # Changing who belongs. Raises `CollaError` as `Administering`.
+    # Membership changes. These raise the errors of `MembershipAdmin`.
 
     @hears(InvitePerson)
     def invite(self, request_id: int, request: InvitePerson, now: Instant) -> None:
-        """Raises also as `make_invitation`."""
+        """Create a join token, write its record, and respond with its text.
+
+        Raises:
+            CollaError: `bad_role`, or an error of `MembershipAdmin.check_may_invite` or `make_invitation`.
+        """
         me, presence = self._setting.me, self._presence
         role = _role(request.role)
         own_computer = request.own_computer or bool(request.member)
@@ -230,7 +244,7 @@ class MemberRequests:
 
     @hears(*ON_MEMBERSHIP)
     def change(self, request_id: int, request: Request, now: Instant) -> None:
-        """One record says it."""
+        """Write the record for a requested membership change, and respond when it is durable."""
         self._write(request_id, self._body(request, now), GroupChanged, now)
 
     def _body(self, request: Request, now: Instant) -> Body:
@@ -258,7 +272,7 @@ class MemberRequests:
 
 
 def _role(text: str) -> Role:
-    """Raises `CollaError("bad_role")`."""
+    """Parse a role name, or raise `CollaError("bad_role")`."""
     try:
         return Role(text)
     except ValueError:

@@ -1,28 +1,34 @@
-"""Who belongs: a pure function of the set of membership records, whatever their order of arrival.
+"""Resolves the membership as a pure function of the set of membership records, in any order of arrival.
 
-- The founder's node is valid, for the founder, who is administrator.
-- A ticket is valid when the node that wrote it belongs to the member that it names as inviter, who had the role that it
-  takes: guests invite their own further computers only, and nobody gives a role above the own.
-- An admission is valid when its signatures hold, its ticket is valid, it was admitted before the ticket expired by a valid
-  node of at least a member, and the ticket's author named no other holders. The author names them by `settled` records or by
-  admitting somebody itself, whichever comes first in its log, as many as the ticket has uses. While it named fewer, every
-  admission is valid provisionally; afterwards the others, and all that they wrote, are void. Only the author's own log
-  settles a ticket: it is one sequence, written by one node, so two sides of a partition cannot both settle.
+The base rules:
+- The founder's node is valid, and the founder is an administrator.
+- A join token is valid if the node that wrote it belongs to the named inviter, and the inviter had the
+  required role. Guests may only add nodes of their own, and no member may grant a role above its own.
+- An admission is valid if its signatures and its join token are valid, a valid node of a non-guest member
+  wrote it before the token expired, and the token's author did not confirm other holders for all uses.
 
-A fact *stands on* others: on what makes its author a member and on the acts in its causal past that give the role it needs.
-An act may *strike* facts: a removal strikes what the removed member's authority carries and its author had not seen, a
-retirement likewise for one computer, an appointment to a lesser role what needs the greater one, a revocation the uses of a
-ticket. So removal beats what is concurrent to it. A fact is valid when all that it stands on is valid and all that strikes it
-is void; void when something valid strikes it or nothing valid carries it. What these two rules decide does not depend on the
-order in which they are applied (it is the grounded extension of an argumentation framework: Dung, 1995).
+A token's author confirms a holder with a `TokenHolderBody` or by admitting the node itself, in the order of
+its log. While uses remain, every admission is provisionally valid. After that, the other admissions and
+everything that those nodes wrote are invalid. One node writes that log, so two sides of a partition cannot
+both confirm.
 
-They leave open only knots, such as two administrators who remove each other. A knot that waits for no other is cut by
-seniority: of its facts that would be valid if what they wait for did not exist, the most senior author's is valid, and what
-strikes it is void. An admission waits until it is known whom else its ticket's author named. Knots of mere liars, whose
-records carry only each other, are void.
+A fact *depends on* the facts that make its author a member, and on the administrative actions in its causal
+past that grant the required role. An action may *invalidate* facts that its author had not seen: a removal
+invalidates those that rely on the removed member or node, a demotion those that need the higher role, and a
+revocation the uses of the token. A removal therefore wins over concurrent changes. A fact is valid if all of
+its dependencies are valid and all of its invalidators are invalid. It is invalid if a valid action
+invalidates it or nothing valid supports it. The result does not depend on the order in which these two rules
+are applied.
 
-Whoever is administrator is told by the acts in the fact's own past; if these leave none, the most senior member is. No stamp
-and no hash decides who belongs.
+The rules leave only cycles undecided, such as two administrators who remove each other. A cycle that depends
+on no other cycle is broken by seniority. Among its facts that would be valid without the undecided ones, that
+of the most senior author becomes valid, and its invalidators become invalid. An admission waits until its
+token's other holders are known. Forged records that support only each other are invalid.
+
+The actions in a fact's own past determine who was an administrator. If they leave none, the most senior
+member acts as one. No timestamp or hash decides who belongs.
+
+Source: the grounded extension of an argumentation framework (Dung, 1995).
 """
 
 from __future__ import annotations
@@ -67,14 +73,16 @@ VOID_TICKET_TEXT = "Whoever invited or admitted it had no right to it (any more)
 
 Belonging: TypeAlias = tuple[NodeId, MemberId]
 TicketId: TypeAlias = tuple[NodeId, bytes]
-"""The author of the ticket and the ticket's public key."""
+"""A join token's author and public key."""
 Seniority: TypeAlias = tuple[int, Stamp, bytes]
-"""Smaller is elder: depth in the chain of trust, which nobody can forge to be smaller, then stamp."""
+"""Smaller is more senior: first the depth in the chain of trust, which cannot be forged lower, then the
+timestamp.
+"""
 Subject = TypeVar("Subject", bound=bytes)
 
 
 def resolve(facts: Iterable[Fact]) -> Roster:
-    """Who belongs, by these facts; order and repetition do not matter."""
+    """Compute the group's members, nodes and roles from `facts`. Order and duplicates do not matter."""
     ordered = in_order(facts)
     judging = Judging(ordered)
     judging.judge_all()
@@ -93,7 +101,7 @@ def resolve(facts: Iterable[Fact]) -> Roster:
 
 @dataclass(slots=True)
 class Roster:
-    """The resolved membership. Everything is empty when there is no valid founding record."""
+    """The resolved membership of the group. It is empty if there is no valid bootstrap record."""
 
     founding: Founding | None = None
     members: dict[MemberId, MemberInfo] = field(default_factory=dict)
@@ -102,28 +110,31 @@ class Roster:
     former_nodes: dict[NodeId, Former] = field(default_factory=dict)
     tickets: dict[TicketId, TicketStanding] = field(default_factory=dict)
     facts: tuple[Fact, ...] = ()
-    """All that was judged, in its total order."""
+    """All evaluated facts, in their total order."""
     roles: Roles = field(default_factory=lambda: Roles((), Lineage(())))
     heads: tuple[bytes, ...] = ()
     heir: MemberId | None = None
-    """Who is administrator only because nobody is appointed."""
+    """The member who acts as administrator because the group has no appointed one."""
     acts: tuple[Fact, ...] = ()
-    """All acts held, valid or not."""
+    """All stored administrative actions, valid or not."""
     valid_acts: tuple[bytes, ...] = ()
     member_ends: dict[MemberId, list[dict[bytes, int]]] = field(default_factory=dict)
     node_ends: dict[NodeId, list[dict[bytes, int]]] = field(default_factory=dict)
-    """Up to where the records of a member or a node count: for each act that ended it what its author had seen."""
+    """For each removal of a member or node: log name -> the last record number that stays valid."""
     appointments: dict[int, dict[bytes, int]] = field(default_factory=dict)
-    """Of each valid appointment, up to where its author had seen the member's logs."""
+    """For each valid role change, by fact index: log name -> the last record number under the old role."""
     renamings: dict[bytes, int] = field(default_factory=dict)
-    """The greatest revision of a name, by its subject."""
+    """The highest rename revision of each member or node id."""
     claimed: dict[bytes, str] = field(default_factory=dict)
-    """What everybody who belongs or did wants to be called."""
+    """The name that each current or former member and node asked for."""
     called: dict[bytes, str] = field(default_factory=dict)
-    """What everybody who belongs or did is called: no two members alike, no two nodes."""
+    """The assigned name of each current or former member and node.
+
+    It is unique among members, or among nodes.
+    """
 
     def namesakes(self, claim: JoinClaim) -> tuple[bool, bool]:
-        """Whether somebody who belongs bears or claims the joiner's name, and that of its node."""
+        """Return whether the member name and the node name in `claim` are already used or requested."""
         return (
             any(claim.member_name in (self.claimed[one], self.called[one]) for one in self.members),
             any(claim.node_name in (self.claimed[one], self.called[one]) for one in self.nodes),
@@ -131,10 +142,11 @@ class Roster:
 
     @property
     def election(self) -> Election:
+        """The group's method of electing masters."""
         return self.founding.election if self.founding else Election.HASHING
 
     def through(self, log: Log) -> int | None:
-        """Up to which number the records of this log count: None for all, 0 for none."""
+        """Return the highest valid record number of `log`: None if all records are valid, 0 if none is."""
         belonging = self.roles.first_belonging(log.node)
         if belonging is None:
             return 0
@@ -143,7 +155,9 @@ class Roster:
         return min((seen.get(name, 0) for seen in ends), default=None)
 
     def writer(self, record: Record) -> Writer | None:
-        """See `views.MembershipView.writer`."""
+        """Return the member who wrote `record` and its role at that time, or None if the record is
+        invalid.
+        """
         through = self.through(record.log)
         if through is not None and record.number > through:
             return None
@@ -159,7 +173,10 @@ class Roster:
 
 
 class Former(msgspec.Struct, frozen=True):
-    """Why a node or a member that was admitted does not belong: `code` is stable, `text` for people."""
+    """The reason why an admitted node or member no longer belongs.
+
+    `code` is stable and `text` is for users.
+    """
 
     code: str
     name: str
@@ -169,7 +186,7 @@ class Former(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class TicketStanding:
-    """What became of one ticket: its valid records, the valid admissions with it, and whom its author named."""
+    """The state of one join token: its valid records, its valid admissions, and its confirmed holders."""
 
     offers: list[Fact] = field(default_factory=list)
     admissions: list[Fact] = field(default_factory=list)
@@ -178,12 +195,12 @@ class TicketStanding:
 
     @property
     def uses(self) -> int:
-        """How many nodes the ticket admits."""
+        """The number of nodes that the token may admit."""
         return max((fact.body.uses for fact in self.offers if isinstance(fact.body, Ticket)), default=1)
 
     @property
     def admitted(self) -> tuple[NodeId, ...]:
-        """The nodes that came with it, in the order of their admissions' stamps."""
+        """The nodes that joined with the token, ordered by the timestamps of their admissions."""
         ordered = sorted(self.admissions, key=lambda fact: fact.order)
         return tuple(dict.fromkeys(_claimed(fact) for fact in ordered))
 
@@ -194,7 +211,7 @@ def _claimed(fact: Fact) -> NodeId:
 
 
 def _note_ends(roster: Roster, judging: Judging) -> None:
-    """Up to where the logs of former members and nodes count, and from where appointments do."""
+    """Record the log positions at which removals and role changes take effect."""
     for place in members_of(judging.roles.valid):
         match judging.facts[place].body:
             case Removed(member=member):
@@ -208,7 +225,7 @@ def _note_ends(roster: Roster, judging: Judging) -> None:
 
 
 def _name_all(roster: Roster, judging: Judging) -> None:
-    """Fill in members and nodes, eldest first."""
+    """Fill in the roster's members and nodes with their names, most senior first."""
     roles, valid = judging.roles, judging.roles.valid
     roster.heir = roles.heir(valid)
     members, nodes = _name_claims(roster, judging)
@@ -232,7 +249,9 @@ def _name_all(roster: Roster, judging: Judging) -> None:
 
 
 class _NameClaim(NamedTuple):
-    """A name that somebody wants. Its stamp is its author's word: `doubted` unless that is an administrator."""
+    """A requested name. Its author chooses the timestamp, so it is `untrusted` unless that is an
+    administrator.
+    """
 
     doubted: bool
     suffixed: bool
@@ -243,11 +262,13 @@ class _NameClaim(NamedTuple):
 def _name_claims(
     roster: Roster, judging: Judging
 ) -> tuple[dict[MemberId, _NameClaim], dict[NodeId, _NameClaim]]:
-    """Of all members and nodes that ever belonged: by the last renaming, else as they came."""
+    """Return the name that each current or former member and node requests, by its last rename or its
+    admission.
+    """
     roles, renamed = judging.roles, _renamed(roster, judging)
     here = [one for one in roles.members() if not roles.removals(one, roles.valid)]
     trusted = {one for one in here if roles.of(one, roles.valid) is Role.ADMINISTRATOR}
-    # Any member can write an admission once more, in other words.
+    # Any member can write another admission record for the same claim, with different details.
     admissions: dict[JoinClaim | None, list[Fact]] = {}
     for place, fact in enumerate(judging.facts):
         if isinstance(fact.body, Admitted) and judging.verdicts[place]:
@@ -278,14 +299,14 @@ def _name_claims(
 
 
 def _renamed(roster: Roster, judging: Judging) -> dict[bytes, Fact]:
-    """The last renaming of each."""
+    """Return the latest valid rename of each member or node, and record the highest revisions in `roster`."""
     best: dict[bytes, tuple[int, Fact]] = {}
     for place, fact in enumerate(judging.facts):
         if isinstance(fact.body, Renamed):
             subject, revision = fact.body.subject, fact.body.revision
             roster.renamings[subject] = max(revision, roster.renamings.get(subject, 0))
             if judging.verdicts[place] and (subject not in best or revision >= best[subject][0]):
-                # The facts are in their total order: of equal revisions the last one stays.
+                # The facts are sorted, so the last of several equal revisions wins.
                 best[subject] = (revision, fact)
     return {subject: fact for subject, (_, fact) in best.items()}
 
@@ -296,9 +317,11 @@ def _owner(roles: Roles, node: NodeId) -> MemberId | None:
 
 
 def _hand_out(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -> dict[bytes, str]:
-    """What each is called. Nobody claims a name that is known to be taken, so that rivals did it at once, or one of them lies.
+    """Assign each subject a unique name.
 
-    Then it stays with the first for whom an administrator wrote it, or with nobody. Who belongs no more is no rival.
+    Honest nodes never request a name that they know is taken, so a conflict is concurrent or malicious. The
+    name then goes to the earliest request that an administrator wrote; without one, every competitor gets a
+    suffix. Subjects in `gone` do not compete.
     """
     rivals = Counter(claim.name for subject, claim in claims.items() if subject not in gone)
     taken: dict[str, None] = {}
@@ -313,7 +336,7 @@ def _hand_out(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -
 
 
 def _unique(name: str, owner: bytes, taken: Collection[str]) -> str:
-    """`name`, or with a suffix from the owner's id when it is taken. Ids differ, so this ends."""
+    """Return `name`, with a suffix from the owner's id if it is taken. Ids are distinct, so the loop ends."""
     digits = SUFFIX_HEX
     shown = name
     while shown in taken:
@@ -335,7 +358,7 @@ def _sum_up_tickets(roster: Roster, judging: Judging) -> None:
 
 
 def _note_former(roster: Roster, judging: Judging) -> None:
-    """Find who was admitted and does not belong, to be able to say why."""
+    """Record why each admitted member or node that no longer belongs is excluded."""
     for place in members_of(judging.roles.valid):
         fact = judging.facts[place]
         match fact.body:
@@ -371,7 +394,7 @@ def _note_former(roster: Roster, judging: Judging) -> None:
 
 
 def _refused(roster: Roster, admitted: Admitted, judging: Judging) -> Former | None:
-    """Why an admission is void, if its ticket was not."""
+    """Return why an admission is invalid, or None if its token's author never belonged to the group."""
     claim = admitted.claim
     standing = roster.tickets.get((claim.author, claim.ticket))
     if standing is None:
@@ -402,7 +425,10 @@ def _with(text: str, reason: str) -> str:
 
 
 class Judging:
-    """Judges all facts at once. `verdicts` has one for each when `judge_all` is done."""
+    """Decides the validity of all membership facts.
+
+    After `decide_all`, `verdicts` has one result per fact.
+    """
 
     def __init__(self, facts: Sequence[Fact]) -> None:
         self.facts = facts
@@ -412,23 +438,26 @@ class Judging:
         self.tickets: dict[TicketId, TicketFacts] = {}
         self._admissions: dict[NodeId, list[int]] = {}
         self._persons: dict[MemberId, list[int]] = {}
-        """What makes nodes and persons belong: admissions, and the founding. Facts of theirs wait for it."""
+        """Indexes of the admissions and the bootstrap fact, by node and by member.
+
+        Their other facts depend on these.
+        """
         self._removed: dict[MemberId, list[int]] = {}
         self._appointed: dict[MemberId, list[int]] = {}
         self._retired: dict[NodeId, list[int]] = {}
         self._revoked: dict[TicketId, list[int]] = {}
         self.through: dict[int, dict[bytes, int]] = {}
-        """Of each act that ends or changes what logs count: up to where its author had seen them, by their names."""
+        """For each removal or role change: log name -> the highest record number that its author had seen."""
         self._kept: dict[int, frozenset[bytes]] = {}
         self._ignored: dict[int, None] | None = None
-        """While a fact is judged on supposition: what is taken as if it were not there."""
+        """During a tentative evaluation, the indexes of the facts that are treated as nonexistent."""
         for place, fact in enumerate(facts):
             self._index(place, fact)
         for ticket in self.tickets.values():
             self._order_settlements(ticket)
 
     def judge_all(self) -> None:
-        """Reach a verdict on every fact."""
+        """Decide for every fact whether it is valid, breaking dependency cycles by seniority."""
         while True:
             self._apply_rules()
             open_ones = [place for place, one in enumerate(self.verdicts) if one is None]
@@ -440,13 +469,15 @@ class Judging:
                 if_free[place], waits[place] = self._suppose(place)
             alone = [place for place in open_ones if not waits[place]]
             for place in alone:
-                # It waited for nothing but the question whether there is an administrator in its past.
+                # The fact depended only on whether its past has an administrator.
                 self._decide(place, if_free[place])
             if not alone:
                 self._cut(_knot(waits), if_free)
 
     def strikers(self, place: int, needs: Sequence[Need]) -> Iterator[int]:
-        """The acts that strike this fact, valid or not."""
+        """Yield the indexes of the actions that would invalidate the fact at `index`, whether or not they are
+        valid.
+        """
         fact, known = self.facts[place], self.lineage.known_to(place)
         for need in needs:
             acts = [*self._removed.get(need.member, ()), *self._retired.get(need.node, ())]
@@ -462,9 +493,12 @@ class Judging:
             yield from (act for act in acts if not self._had_seen(act, place))
 
     def holders(self, ticket: TicketFacts, uses: int, before: int | None = None) -> list[NodeId]:
-        """The nodes that the ticket's author named, up to `uses`; `before`: only by what counts before that fact.
+        """Return the nodes that the token's author confirmed, at most `uses` of them.
 
-        Raises `_Open` while one of the facts that name them is not judged.
+        Args:
+            before: If this fact index is itself a confirmation, only earlier confirmations count.
+        Raises:
+            _UndecidedError: If a relevant confirmation has no verdict yet.
         """
         counting = ticket.settlements
         if before in counting:
@@ -474,10 +508,10 @@ class Judging:
         return list(dict.fromkeys(named))[:uses]
 
     def is_revoked(self, ticket: TicketId) -> bool:
-        """Whether a valid act revoked the ticket."""
+        """Return whether a valid action revoked the join token."""
         return any(self.verdicts[act] for act in self._revoked.get(ticket, ()))
 
-    # Preparing.
+    # Indexing.
 
     def _index(self, place: int, fact: Fact) -> None:
         match fact.body:
@@ -516,14 +550,14 @@ class Judging:
     def _note_seen(self, place: int, act: Appointed | Removed | Retired) -> None:
         seen = {entry.log: entry.number for entry in act.through}
         for known in members_of(self.lineage.known_to(place)):
-            # Whoever knew a record had seen its log up to it, whatever else it says.
+            # An author who knew a record had seen its log up to that record, whatever the body claims.
             fact = self.facts[known]
             seen[fact.log] = max(fact.number, seen.get(fact.log, 0))
         self.through[place] = seen
         self._kept[place] = frozenset(act.kept)
 
     def _order_settlements(self, ticket: TicketFacts) -> None:
-        # The log with the ticket itself comes first; further logs of the author exist only after an accident to its disk.
+        # The log that contains the token comes first. The author has other logs only after a disk fault.
         ticket.offers.sort(key=lambda place: self._log_order(place))
         home = self.facts[ticket.offers[0]].record.log if ticket.offers else None
 
@@ -536,10 +570,10 @@ class Judging:
         record = self.facts[place].record
         return (record.log, record.number, record.digest)
 
-    # Judging one fact.
+    # Evaluating one fact.
 
     def _judge(self, place: int) -> tuple[bool | None, list[int]]:
-        """The verdict, or None and some of what it waits for."""
+        """Return the fact's verdict, or None and some of the undecided facts that it depends on."""
         try:
             self._wait(self.roles.undecided(self.lineage.known_to(place)))
             needs = self._needs(place)
@@ -557,7 +591,9 @@ class Judging:
         return True, []
 
     def _suppose(self, place: int) -> tuple[bool, dict[int, None]]:
-        """The verdict if all that the fact waits for did not exist, and all that it waits for."""
+        """Return the verdict that results from ignoring all undecided dependencies, and those
+        dependencies.
+        """
         waits: dict[int, None] = {}
         self._ignored = waits
         try:
@@ -570,13 +606,13 @@ class Judging:
             self._ignored = None
 
     def _wait(self, places: Iterable[int]) -> None:
-        """Raise `_Open` if one of these facts, which are not judged yet, is not to be ignored."""
+        """Raise `_UndecidedError` unless all of these undecided facts are being ignored."""
         waits = [place for place in places if self._ignored is None or place not in self._ignored]
         if waits:
             raise _Open(waits)
 
     def _needs(self, place: int) -> list[Need]:
-        """Whose authority the fact stands on. Raises `_Open`, `_Void`."""
+        """Return the roles that the fact requires. Raises `_UndecidedError` or `_InvalidFactError`."""
         fact, past = self.facts[place], self.lineage.known_to(place)
         body = fact.body
         if isinstance(body, Founding):
@@ -616,9 +652,10 @@ class Judging:
         return Role.GUEST if self._belonging(node)[1] == mine else Role.ADMINISTRATOR
 
     def _belonging(self, node: NodeId) -> Belonging:
-        """The belonging that counts of the node, should several members claim it.
+        """Return the node's effective ownership, even if several members claim the node.
 
-        Who the node consented to need not wait for what others claim: nobody can hold a member up by claiming its computer.
+        An ownership that the node signed does not wait for unsigned claims, so an attacker cannot stall a
+        member by claiming its node.
         """
         found = self.roles.first_belonging(node)
         chosen = found is not None and self.roles.grounds[found].is_chosen
@@ -632,7 +669,7 @@ class Judging:
         return found
 
     def _check(self, need: Need) -> None:
-        """Raise `_Open` or `_Void` unless the need is met."""
+        """Raise `_UndecidedError` or `_InvalidFactError` unless the requirement is met."""
         if self._belonging(need.node)[1] != need.member:
             raise _Void
         self._wait(place for place in self._persons.get(need.member, ()) if self.verdicts[place] is None)
@@ -646,7 +683,7 @@ class Judging:
             raise _Void
 
     def _offer(self, admitted: Admitted, *, wait: bool = True) -> int:
-        """The valid ticket that this admission uses."""
+        """Return the index of the valid join token fact that this admission uses."""
         claim = admitted.claim
         offers = self.tickets[claim.author, claim.ticket].offers
         if wait:
@@ -658,7 +695,7 @@ class Judging:
         raise _Void
 
     def _check_use(self, place: int) -> None:
-        """Raise `_Void` when the ticket's author gave all its uses to others."""
+        """Raise `_InvalidFactError` if the token's author confirmed other nodes for all of its uses."""
         body = self.facts[place].body
         if not isinstance(body, Admitted):
             return
@@ -670,7 +707,7 @@ class Judging:
             raise _Void
 
     def _had_seen(self, act: int, place: int) -> bool:
-        """Whether the author of the act had seen the fact."""
+        """Return whether the author of the action had seen the fact."""
         fact = self.facts[place]
         seen = self.through.get(act, {}).get(fact.log, 0) >= fact.number
         return seen or fact.record.digest in self._kept[act]
@@ -678,7 +715,7 @@ class Judging:
     # Deciding.
 
     def _apply_rules(self) -> None:
-        """Decide all that is clear."""
+        """Apply the validity rules until they decide nothing more."""
         left = [place for place, verdict in enumerate(self.verdicts) if verdict is None]
         before = len(left) + 1
         while left and len(left) < before:
@@ -720,13 +757,14 @@ class Judging:
         self.roles.add((claim.node, member), Ground(depth, (offer, *settled, fact), parents, role, claim))
 
     def _cut(self, knot: Sequence[int], if_free: dict[int, bool]) -> None:
-        """Decide at least one fact of a knot."""
+        """Decide at least one fact of a dependency cycle."""
         would_be_valid = [place for place in knot if if_free[place]]
         if not would_be_valid:
             for place in knot:
                 self._decide(place, False)
             return
-        # Who holds a ticket is for its author's log to say: what it says comes before the admissions that wait for it.
+        # The author's log decides who holds a token, so its confirmations precede the admissions that depend
+        # on them.
         settled = [place for place in would_be_valid if not self._rivals(place)]
         chosen = min(settled or would_be_valid, key=self._precedence)
         self._ignored = dict.fromkeys(knot)
@@ -738,7 +776,9 @@ class Judging:
                 self._decide(place, False)
 
     def _rivals(self, place: int) -> list[int]:
-        """What would give a use of the ticket of this admission to another node first, and is not judged yet."""
+        """Return the undecided, earlier confirmations that would give this admission's token to
+        another node.
+        """
         body = self.facts[place].body
         if not isinstance(body, Admitted):
             return []
@@ -757,7 +797,7 @@ class Judging:
 
 
 class Need(NamedTuple):
-    """A node whose member must have at least that role, as far as the acts in `past` tell."""
+    """A requirement that the member who owns `node` has at least `role`, given the actions in `past`."""
 
     node: NodeId
     member: MemberId
@@ -766,33 +806,33 @@ class Need(NamedTuple):
 
 
 class _Open(Exception):
-    """The fact cannot be judged before `waits` are."""
+    """The fact cannot be decided before the facts in `waits` are."""
 
     def __init__(self, waits: Sequence[int] = ()) -> None:
         self.waits = list(waits)
 
 
 class _Void(Exception):
-    """Nothing valid carries the fact."""
+    """No valid fact supports the fact that is being evaluated."""
 
 
 @dataclass(slots=True)
 class TicketFacts:
-    """All that was said of one ticket by whom it may be said, as places among the facts."""
+    """The indexes of all facts about one join token."""
 
     offers: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
     settlements: list[int] = field(default_factory=list)
-    """What may name a holder, in the order in which it counts: all in the log of the ticket's author."""
+    """The facts that may confirm a holder, in order of precedence. The token's author wrote all of them."""
 
 
 def _consents(fact: Fact) -> bool:
-    """Whether the node of this admission, or founding, says itself whose it is."""
+    """Return whether the node itself signed this admission or bootstrap fact."""
     return not isinstance(fact.body, Admitted) or bool(fact.body.claim.consent)
 
 
 def _named(fact: Fact) -> NodeId:
-    """The node that a settlement names."""
+    """Return the node that a confirmation names."""
     match fact.body:
         case Settled(node=node):
             return node
@@ -803,7 +843,7 @@ def _named(fact: Fact) -> NodeId:
 
 
 def _knot(waits: Mapping[int, Iterable[int]]) -> list[int]:
-    """Facts that wait for each other, directly or not, and for nothing else."""
+    """Return a strongly connected set of facts that depend on no fact outside the set."""
     place = min(waits)
     while True:
         knot = _reach(waits, place)
@@ -826,37 +866,44 @@ def _reach(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None]:
 
 @dataclass(frozen=True, slots=True)
 class Ground:
-    """Why a node belongs to a member: the facts that say so and whose authority they stand on."""
+    """The evidence that a node belongs to a member: the facts that state it, and the nodes that authorized
+    them.
+    """
 
     depth: int
     facts: tuple[Fact, ...]
-    """The last one is the founding or the admission."""
+    """The last fact is the bootstrap fact or the admission."""
     parents: tuple[Belonging, ...]
     role: Role | None
-    """What the member is by it; None for a further computer of somebody who is a member."""
+    """The role that the member joined with, or None for an additional node of an existing member."""
     claim: JoinClaim | None = None
-    """What the node said of itself; None for the founder's."""
+    """The node's join claim, or None for the founder's node."""
 
     @property
     def is_chosen(self) -> bool:
-        """Whether the node itself says that it belongs there."""
+        """Whether the node itself signed that it belongs to this member."""
         return self.claim is None or bool(self.claim.consent)
 
     @property
     def preference(self) -> tuple[bool, Seniority]:
-        """Of several who claim a node the least counts: whom the node itself chose, then the eldest."""
+        """The sort key among competing claims to a node.
+
+        Claims that the node signed come first, then senior ones.
+        """
         return (not self.is_chosen, self.seniority)
 
     @property
     def seniority(self) -> Seniority:
+        """The sort key for seniority. Smaller is more senior."""
         record = self.facts[-1].record
         return (self.depth, record.stamp, record.digest)
 
 
 class Roles:
-    """Who has which role, as seen from a set of acts: from the past of one fact, or from all that is valid.
+    """Answers who owns which node and who has which role, given a set of administrative actions.
 
-    Grows as facts are judged: belongings are added, acts become valid or void.
+    The set is the causal past of one fact, or all valid actions. The table grows as the resolver decides
+    facts.
     """
 
     def __init__(self, facts: Sequence[Fact], lineage: Lineage) -> None:
@@ -864,19 +911,19 @@ class Roles:
         self.lineage = lineage
         self._open: ActSet = sum(1 << place for place, fact in enumerate(facts) if fact.is_act)
         self.valid: ActSet = 0
-        """The acts found valid so far."""
+        """The actions that were found valid so far."""
         self.grounds: dict[Belonging, Ground] = {}
-        """For each belonging the most senior ground."""
+        """The preferred evidence for each (node, member) pair."""
         self._nodes: dict[NodeId, list[Belonging]] = {}
         self._members: dict[MemberId, list[Belonging]] = {}
         self._appointed: dict[MemberId, list[int]] = {}
         self._removed: dict[MemberId, ActSet] = {}
         self._retired: dict[NodeId, ActSet] = {}
 
-    # Growing.
+    # Updates.
 
     def judged(self, place: int, valid: bool) -> None:
-        """That act was judged."""
+        """Record whether the administrative action at `index` is valid."""
         self._open &= ~(1 << place)
         if not valid:
             return
@@ -892,7 +939,7 @@ class Roles:
                 pass
 
     def add(self, belonging: Belonging, ground: Ground) -> None:
-        """That admission (or the founding) is valid."""
+        """Record a valid admission or bootstrap fact, keeping the preferred evidence."""
         known = self.grounds.get(belonging)
         if known is None:
             self._nodes.setdefault(belonging[0], []).append(belonging)
@@ -903,59 +950,65 @@ class Roles:
     # Reading.
 
     def undecided(self, acts: ActSet) -> list[int]:
-        """Those of the acts that are not judged yet."""
+        """Return the indexes of the given actions that have no verdict yet."""
         return list(members_of(acts & self._open))
 
     def first_belonging(self, node: NodeId) -> Belonging | None:
-        """The belonging that the node consented to, or else the eldest, should several members claim it."""
+        """Return the effective (node, member) pair of `node`, or None if it was never validly admitted.
+
+        If several members claim the node, the claim that the node signed wins, and then the most senior one.
+        """
         claims = self._nodes.get(node, ())
         if len(claims) == 1:
             return claims[0]
         return min(claims, key=lambda one: (self.grounds[one].preference, one), default=None)
 
     def knows(self, member: MemberId) -> bool:
-        """Whether the member belongs or belonged."""
+        """Return whether `member` is a current or former member."""
         return member in self._members
 
     def members(self) -> list[MemberId]:
-        """All that ever belonged, eldest first."""
+        """Return all current and former members, most senior first."""
         return sorted(self._members, key=lambda member: (self.seniority(member), member))
 
     def seniority(self, member: MemberId) -> Seniority:
-        """The age of a member that belongs or belonged."""
+        """Return the seniority of a current or former member. Smaller is more senior."""
         claims = self._members[member]
         return min([self.grounds[one].seniority for one in claims])
 
     def nodes_of(self, member: MemberId) -> list[NodeId]:
-        """All nodes that ever were the member's, eldest first."""
+        """Return the member's current and former nodes, most senior first."""
         own = sorted(self._members[member], key=self._age)
         return [one[0] for one in own if self.first_belonging(one[0]) == one]
 
     def is_among_eldest(self, belonging: Belonging, computers_max: int) -> bool:
-        """Whether the node is one of the first so many of its member."""
+        """Return whether the node is one of its member's `nodes_max` most senior nodes."""
         node, member = belonging
         if len(self._members[member]) <= computers_max:
             return True
         return node in self.nodes_of(member)[:computers_max]
 
     def removals(self, member: MemberId, past: ActSet) -> ActSet:
-        """The valid acts in `past` that removed the member."""
+        """Return the valid actions in `past` that removed the member."""
         return self._removed.get(member, 0) & past
 
     def retirements(self, node: NodeId, past: ActSet) -> ActSet:
-        """The valid acts in `past` that retired the node."""
+        """Return the valid actions in `past` that removed the node."""
         return self._retired.get(node, 0) & past
 
     def of(self, member: MemberId, past: ActSet) -> Role:
-        """The member's role by these acts: by those that no other of them knew, the least of concurrent ones."""
+        """Return the member's role after the actions in `past`.
+
+        Among concurrent role changes, the lowest role wins.
+        """
         return self.by(member, [place for place in self._appointed.get(member, ()) if past >> place & 1])
 
     def appointments(self, member: MemberId) -> Sequence[int]:
-        """The valid appointments of the member."""
+        """Return the fact indexes of the member's valid role changes."""
         return self._appointed.get(member, ())
 
     def by(self, member: MemberId, appointments: Sequence[int]) -> Role:
-        """The role that these appointments give the member; without any, the one that it came with."""
+        """Return the member's role after the given role changes, or its initial role if there are none."""
         last: list[Role] = []
         for place in appointments:
             body = self._facts[place].body
@@ -968,19 +1021,26 @@ class Roles:
         return next((role for role in eldest if role), Role.GUEST)
 
     def came_with(self, member: MemberId) -> list[Belonging]:
-        """The eldest belonging by which the member itself came, not a further computer; at most one."""
+        """Return the (node, member) pair with which the member first joined, as a list of at most one
+        item.
+        """
         own = [one for one in self._members[member] if self.grounds[one].role]
         return own if len(own) < 2 else sorted(own, key=self._age)[:1]
 
     def heir(self, past: ActSet) -> MemberId | None:
-        """Who is administrator since these acts leave none: the most senior, guests last. None when there is one."""
+        """Return the member who acts as administrator if the actions in `past` leave none, or else None.
+
+        That is the most senior member. Guests are considered last.
+        """
         here = self._here(past)
         if any(self.of(one, past) is Role.ADMINISTRATOR for one in here):
             return None
         return min(here, key=lambda one: self.of(one, past) is Role.GUEST, default=None)
 
     def surely_governed(self, past: ActSet) -> bool:
-        """Whether the founder is administrator by these acts: then nobody inherits, whoever else may come."""
+        """Return whether the founder is still an administrator after `past`, which rules out an
+        acting one.
+        """
         founders = [one for one, ground in self.grounds.items() if ground.claim is None]
         return any(
             not self.removals(member, past)
@@ -1001,14 +1061,17 @@ class Roles:
         return (self.grounds[belonging].seniority, belonging)
 
 
-# Chains of records that prove who belongs. They travel between nodes that do not trust each other yet.
+# Record chains that prove membership. Nodes exchange them before they trust each other.
 
 
 def proof(roster: Roster, nodes: Sequence[NodeId], ends: Sequence[int] = ()) -> tuple[Record, ...]:
-    """The records by which these nodes belong, or belonged, each after those it stands on, founding record first.
+    """Return the records that prove the admission of `nodes`, in dependency order from the bootstrap record.
 
-    `ends` are the places of further acts to prove. The acts in the past of what proves something are part of it, with the
-    chains of their authors. The chain of trust has no cycles, since every depth stands on smaller ones.
+    The proof includes the actions in the causal past of those records, with the chains of their authors. The
+    chain of trust is acyclic, because each admission depends only on smaller depths.
+
+    Args:
+        extra_actions: The fact indexes of further actions to prove, such as removals.
     """
     roles, facts = roster.roles, roster.facts
     places = {fact.record.digest: place for place, fact in enumerate(facts)}
@@ -1035,7 +1098,7 @@ def proof(roster: Roster, nodes: Sequence[NodeId], ends: Sequence[int] = ()) -> 
         reached[belonging] = None
         open_ends += ground.parents
         if ground.role is None:
-            # A further computer: what its member is stands elsewhere.
+            # This is an additional node, so another admission states its member's role.
             open_ends += roles.came_with(belonging[1])
         for fact in ground.facts:
             waiting |= with_past(places[fact.record.digest]) & ~acts
@@ -1051,7 +1114,7 @@ def proof(roster: Roster, nodes: Sequence[NodeId], ends: Sequence[int] = ()) -> 
 def pages(
     records: Sequence[Record], config: MembershipConfig
 ) -> Iterator[tuple[tuple[SignedRecord, ...], bool]]:
-    """The records in pages, each with whether it is the last; there is always a last one."""
+    """Split `records` into size-limited pages, and yield (page, is last). At least one page is yielded."""
     page: list[SignedRecord] = []
     size = 0
     for record in records:
@@ -1065,7 +1128,10 @@ def pages(
 
 
 class Collector:
-    """Takes the pages of one chain; refuses what is too long before it verifies anything."""
+    """Collects the pages of one membership proof.
+
+    It rejects an oversized proof before verifying signatures.
+    """
 
     def __init__(self, group: GroupId, config: MembershipConfig) -> None:
         self._group = group
@@ -1074,7 +1140,10 @@ class Collector:
         self.records: list[Record] = []
 
     def add(self, page: Sequence[SignedRecord]) -> str:
-        """Verify a page and keep it. Returns "", or the code of what is wrong with it."""
+        """Verify a page and append it to `records`.
+
+        Return "" on success, or `proof_too_long` or `bad_proof`.
+        """
         self._bytes += sum(len(signed.payload) + len(signed.signature) for signed in page)
         too_many = len(page) > self._config.proof_page_records_max
         if too_many or self._bytes > self._config.proof_bytes_max:

@@ -1,12 +1,13 @@
-"""Tickets: the record that the group keeps of an invitation, and the text that lets the invited person join.
+"""Join tokens: the record that the group stores for an invite, and the text that the invited person receives.
 
-The text survives chat programs: `colla1`, then base 32 without look-alikes (the alphabet is that of bech32, BIP 173).
+The text is designed to survive chat programs. It is `colla1` followed by base32 in the bech32 alphabet (BIP
+173), which has no look-alike characters:
 
     colla1 | base32( length (2) | check of the length (1) | payload | checksum (5) )
 
-The length tells a truncated text from a mangled one. Spaces and line breaks are ignored, and so is case. The payload is all
-that a joiner needs: the group, the ticket's seed, and nodes to ask with their addresses. Whoever holds the text can use it
-once.
+The length distinguishes a truncated text from a corrupted one. Whitespace and case are ignored. The payload
+contains everything needed to join: the group id, the token's seed, and contact nodes with their addresses. It
+is a bearer credential: anyone who has the text can use it until its uses run out.
 """
 
 from __future__ import annotations
@@ -53,14 +54,14 @@ _Address = Annotated[str, Meta(min_length=1, max_length=ADDRESS_CHARS_MAX)]
 
 
 class Contact(msgspec.Struct, frozen=True, array_like=True):
-    """A node that may admit the joiner, and where it was reachable when the ticket was made."""
+    """A node that may admit a joining node, with its addresses at the time when the token was created."""
 
     node: Annotated[NodeId, KEY]
     addresses: Annotated[tuple[_Address, ...], Meta(max_length=ADDRESSES_PER_CONTACT_MAX)]
 
 
 class TicketText(msgspec.Struct, frozen=True, array_like=True):
-    """The content of a ticket's text. `author` is the node whose record made the ticket."""
+    """The decoded content of a join token's text. `author` is the node that wrote the token's record."""
 
     group: Annotated[GroupId, KEY]
     group_name: Annotated[str, Meta(min_length=1, max_length=63)]
@@ -70,14 +71,20 @@ class TicketText(msgspec.Struct, frozen=True, array_like=True):
     expires_s: float
     contacts: Annotated[tuple[Contact, ...], Meta(min_length=1, max_length=CONTACTS_MAX)]
     reachable: bool = False
-    """Whether anybody got through to one of the contacts unasked, when the ticket was made."""
+    """Whether a contact was known to accept inbound connections when the token was created."""
     introducer: Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)] = ""
-    """The URL of a relay outside the group at which the author waits; used only if the joiner agrees."""
+    """The URL of an external relay at which the author listens.
+
+    It is used only if the joining user agrees.
+    """
 
     def claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
-        """What the joiner signs. The member's key and name are not used with a ticket for one's own computer.
+        """Build the signed claim with which `node` asks to join.
 
-        Raises `CollaError("bad_name")`.
+        `member` and `member_name` are ignored if the token adds a node for an existing member.
+
+        Raises:
+            CollaError: `bad_name` if a name is not a valid DNS label.
         """
         check_name("computer", node_name)
         if not self.own_computer:
@@ -88,7 +95,9 @@ class TicketText(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """`body` is to be written as a record of this node (key: `key_of(body)`); `text` is for the person invited."""
+    """A new join token: the record `body` that this node must write, and the `text` for the invited
+    person.
+    """
 
     body: Ticket
     text: str
@@ -106,11 +115,14 @@ def make_invitation(
     uses: int = 1,
     member: MemberId = NOBODY,
 ) -> Invitation:
-    """Make a ticket for persons, or (`own_computer`) for one more computer of this node's member, or of `member`.
+    """Create a join token. The caller checks permissions with `MembershipAdmin.check_may_invite`.
 
-    `contacts`: this node first, then others, those most likely to be reached first. Whether the inviter may do it is not
-    asked here (`Administering.may_invite`). Raises `CollaError` with code `not_a_member`, `bad_expiry`, `bad_uses`,
-    `no_address` or `invite_too_long`.
+    Args:
+        contacts: This node first, then other nodes, the most reachable ones first.
+        own_node: Add a node for this node's member, or for `member`, instead of inviting new members.
+        valid_s: The token's lifetime in seconds.
+    Raises:
+        CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `ticket_too_long`.
     """
     inviter = membership.owner_of(identity.node)
     if inviter is None:
@@ -143,7 +155,10 @@ def make_invitation(
 
 
 def fate(membership: Membership, author: NodeId, standing: TicketStanding, wall_s: float) -> str:
-    """What has become of a ticket by this Unix time: `revoked`, `used`, `void`, `expired` or `open`."""
+    """Return a join token's state at Unix time `wall_s`: `revoked`, `used`, `void`, `expired` or `open`.
+
+    `void` means that the author has left or the inviter has lost the required role.
+    """
     (offer, *_) = [fact.body for fact in standing.offers if isinstance(fact.body, Ticket)]
     role = membership.role(offer.inviter)
     if standing.revoked:
@@ -156,10 +171,10 @@ def fate(membership: Membership, author: NodeId, standing: TicketStanding, wall_
 
 
 def contacts(me: NodeId, membership: Membership, presence: Presence) -> list[Contact]:
-    """The other nodes, and where they are reachable.
+    """Return the group's other nodes with their addresses, as candidate contacts for a join token.
 
-    Who lets strangers in comes first, also if it is away for the moment: a joiner from elsewhere reaches nobody
-    else, and a ticket has room for few.
+    Nodes that accept inbound connections come first, even if they are offline now. A remote node can reach no
+    others, and a token has space for only a few contacts.
     """
 
     def is_hidden(node: NodeId) -> bool:
@@ -172,9 +187,9 @@ def contacts(me: NodeId, membership: Membership, presence: Presence) -> list[Con
 
 
 def choose_contacts(candidates: Sequence[Contact]) -> tuple[Contact, ...]:
-    """The first few contacts with the first few of their addresses, as many as a ticket may carry.
+    """Return the first contacts and addresses, as many as fit in a join token.
 
-    Relays are left out: they serve members only, and a joiner is none yet.
+    Relay addresses are omitted, because relays serve only members.
     """
     chosen: list[Contact] = []
     for contact in candidates:
@@ -189,7 +204,11 @@ def _serves_joiners(address: str) -> bool:
 
 
 def write_ticket(ticket: TicketText) -> str:
-    """The text to send to the person who is invited. Raises `CollaError("invite_too_long")`."""
+    """Encode a join token as the text to send to the invited person.
+
+    Raises:
+        CollaError: `ticket_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
+    """
     payload = msgspec.msgpack.encode(ticket)
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CollaError(
@@ -203,9 +222,10 @@ def write_ticket(ticket: TicketText) -> str:
 
 
 def read_ticket(text: str) -> TicketText:
-    """Read what a person pasted.
+    """Parse a join token that a user pasted, ignoring whitespace and case.
 
-    Raises `CollaError` with code `invite_malformed`, `invite_truncated` or `invite_version`.
+    Raises:
+        CollaError: `ticket_mangled`, `ticket_truncated` or `ticket_version`.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise _mangled()
@@ -222,7 +242,7 @@ def read_ticket(text: str) -> TicketText:
     if len(data) < whole:
         raise _truncated()
     payload, checksum = data[HEAD_BYTES : HEAD_BYTES + length], data[HEAD_BYTES + length :]
-    # Encoding again catches what decoding forgives: spare bits and spare characters at the end.
+    # Encoding again detects what the decoder tolerates: extra bits or characters at the end.
     canonical = base64.b32encode(data).decode().rstrip("=").translate(_TO_TEXT) == characters
     if len(data) > whole or digest(payload)[:CHECKSUM_BYTES] != checksum or not canonical:
         raise _mangled()
@@ -248,7 +268,8 @@ def _decode_characters(characters: str) -> bytes:
     if any(character not in _ALPHABET for character in characters):
         raise _mangled()
     if len(characters) % 8 in (1, 3, 6):
-        # No whole number of bytes has such a length; what is missing is only known after reading the length.
+        # No byte string encodes to this length. Decode the rest, since only the length field shows what is
+        # missing.
         characters = characters[:-1]
         return base64.b32decode(_padded(characters)) if characters else b""
     return base64.b32decode(_padded(characters))

@@ -1,8 +1,8 @@
-"""Files and folders of the group: where their copies are, and what they are called.
+"""The group's object storage: where the copies of files and directories are, and what they are named.
 
-names        which object each path leads to
-programs     what programs keep: its keys, its quota, its end
-copies       who holds an object, who is asked to, how lost copies are remade
-repository   the agent that keeps copies here and counts them
-requests     what the API asks
+    names            the mapping from paths to objects
+    service_objects  keys, quotas and cleanup for the objects that services store
+    copies           placing, counting, repairing and garbage-collecting copies
+    repository       the agent that stores copies on this node and checks their number
+    requests         handlers for requests from the local API
 """

@@ -1,6 +1,7 @@
-"""Copies of objects: which are here, who is asked to hold others, and how lost ones are remade.
+"""Replication of objects: the local inventory, and placing, counting, repairing and deleting copies.
 
-Each object is kept by a few repository agents, chosen by rendezvous, those of distinct members first.
+A few repository agents store each object. They are chosen by rendezvous hashing, preferring nodes of distinct
+members.
 """
 
 from __future__ import annotations
@@ -37,12 +38,14 @@ QUEUE_MAX = 1024
 DISK_FULL = "the disk that this computer's owner gives is full"
 
 Holders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
-"""Who holds which object, this node included."""
+"""Maps each object to the nodes that store it, including this node."""
 
 
 class KeepCopy(Message, frozen=True, tag="keep?"):
-    """Hold a copy of this object; `holders` have it. Answered by `CopyAnswer` with the same nonce once the copy
-    is durable, or refused. `service`: whose program wrote it.
+    """Asks a node to fetch an object from `holders` and store a copy.
+
+    The `StoreCopyResponse` with the same nonce follows when the copy is durable or rejected. `service` is the
+    service that wrote the object, if any.
     """
 
     object: ObjectId
@@ -53,7 +56,7 @@ class KeepCopy(Message, frozen=True, tag="keep?"):
 
 
 class CopyAnswer(Message, frozen=True, tag="keep!"):
-    """The copy is durable (`kept`), or why it is not."""
+    """Reports that the requested copy is durably `stored`, or gives the `reason` why it is not."""
 
     object: ObjectId
     nonce: int
@@ -62,7 +65,7 @@ class CopyAnswer(Message, frozen=True, tag="keep!"):
 
 
 class CopyProgress(Message, frozen=True, tag="keep.."):
-    """The copy is on its way here (`done_bytes` of it, as far as is known): whoever asked need not give this node up."""
+    """Reports that a requested copy is still being fetched, so that the requester does not time out."""
 
     object: ObjectId
     nonce: int
@@ -70,78 +73,86 @@ class CopyProgress(Message, frozen=True, tag="keep.."):
 
 
 class CopyQuery(Message, frozen=True, tag="held?"):
-    """Which of these objects do you hold?"""
+    """Asks a node which of these objects it stores."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
 
 
 class CopiesHeld(Message, frozen=True, tag="held!"):
-    """Those that the answering node holds."""
+    """Lists the objects of a `CopyQuery` that the sender stores."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
 
 
 class KeepingDue(Timer, frozen=True):
-    """Tell those who asked for copies that these are still on their way."""
+    """Timer to send `CopyProgress` to the nodes that wait for copies."""
 
 
 class PlacingDue(Timer, frozen=True):
-    """A placing has waited long enough for the nodes asked in this round, unless they were heard since."""
+    """Timer to retry or time out the unanswered requests of one copy placement."""
 
     nonce: int
     round: int
 
 
 class CopyCheckDue(Timer, frozen=True):
-    """Look after the copies; stale when `epoch` is not the newest."""
+    """Timer to count the copies of the local objects. It is stale unless `epoch` is the latest."""
 
     epoch: int
 
 
 class CopyCountDue(Timer, frozen=True):
-    """Conclude the count of copies that `nonce` began."""
+    """Timer that ends the copy count identified by `nonce`."""
 
     nonce: int
 
 
 class Holdings:
-    """Which objects are on this node's disk, with their sizes in bytes.
+    """The inventory of objects on this node's disk, with their sizes in bytes.
 
-    `remnants` are objects of which a part is here: a fetch did not end, or a chunk was found damaged. *Own* objects are
-    here because somebody put or got them here: they take nothing of what the owner gives to the group, until the
-    group counts on them. After a start all that is here counts as given.
+    An object is *partial* after an interrupted fetch or when a chunk is corrupted. An object that a local
+    user put or downloaded does not count against the contributed disk space until the group relies on that
+    copy. After a restart, all objects count against it.
     """
 
     def __init__(self, held: Iterable[tuple[ObjectId, int]], remnants: Iterable[ObjectId] = ()) -> None:
         self._sizes: dict[ObjectId, int] = dict(held)
         self.beside_bytes: Callable[[], int] = lambda: 0
-        """What the seats of services that keep data take of the same disk."""
+        """Returns the bytes that volume replicas use of the same contributed disk space."""
         self._remnants: dict[ObjectId, None] = dict.fromkeys(remnants)
         self._own: dict[ObjectId, None] = {}
 
     def holds(self, wanted: ObjectId) -> bool:
+        """Return whether the complete object is on this node's disk."""
         return wanted in self._sizes
 
     def held(self) -> tuple[ObjectId, ...]:
-        """All ids, sorted."""
+        """Return the ids of all complete local objects, sorted."""
         return tuple(sorted(self._sizes))
 
     def remnants(self) -> tuple[ObjectId, ...]:
-        """Objects that are here in part, sorted."""
+        """Return the ids of the objects that are only partly on this node's disk, sorted."""
         return tuple(sorted(self._remnants))
 
     def bytes_given(self) -> int:
-        """What objects and seats take of what the owner gives (shared chunks count once per object: an upper bound)."""
+        """Return how many bytes of the contributed disk space objects and volume replicas use.
+
+        This is an upper bound, because a shared chunk counts once per object.
+        """
         return self.beside_bytes() + sum(size for held, size in self._sizes.items() if held not in self._own)
 
     def given(self) -> dict[ObjectId, int]:
-        """The objects that take of what the owner gives, with their sizes."""
+        """Return the objects that count against the contributed disk space, with their sizes in bytes."""
         return {held: size for held, size in self._sizes.items() if held not in self._own}
 
     def claim(self, object_id: ObjectId, given_bytes: int) -> bool:
-        """Let a held object count as kept for the group, if that fits `given_bytes`; whether it does."""
+        """Count a local object as a copy stored for the group, if it fits in `capacity_bytes`.
+
+        Returns:
+            Whether the object is stored and now counts for the group.
+        """
         if object_id not in self._sizes:
             return False
         if object_id in self._own and self.bytes_given() + self._sizes[object_id] <= given_bytes:
@@ -150,37 +161,37 @@ class Holdings:
 
     @hears(ObjectFetched)
     def fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Somebody here had it brought."""
+        """Record a fetched object as stored for the group."""
         self.add(object_id, size_bytes)
 
     @hears(ObjectStored)
     def stored(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """A member put it here."""
+        """Record an object that a local user stored. It does not count against the contributed space yet."""
         self.add(object_id, size_bytes, own=True)
 
     @hears(ObjectForgotten)
     def forgotten(self, request: int, object_id: ObjectId, now: Instant) -> None:
-        """It is gone from the disk."""
+        """Remove a deleted object from the inventory."""
         self.remove(object_id)
 
     @hears(ObjectDamaged)
     def damaged(self, object_id: ObjectId, why: str, now: Instant) -> None:
-        """Bytes of it are corrupt."""
+        """Mark a corrupted object as partial."""
         self.broke(object_id)
 
     @hears(RemnantLeft)
     def left(self, object_id: ObjectId, now: Instant) -> None:
-        """Bringing it broke off."""
+        """Mark an object whose download was interrupted as partial."""
         self.broke(object_id)
 
     @hears(FetchFailed)
     def not_fetched(self, request: int, object_id: ObjectId, why: str, now: Instant) -> None:
-        """Bringing it failed; something of it may be here."""
+        """Mark an object as partial after a failed fetch, unless it is already complete."""
         if not self.holds(object_id):
             self.broke(object_id)
 
     def add(self, object_id: ObjectId, size_bytes: int, *, own: bool = False) -> None:
-        """All of the object is here."""
+        """Record a complete object. With `own`, a new object does not count against the contributed space."""
         if not own:
             self._own.pop(object_id, None)
         elif object_id not in self._sizes:
@@ -189,35 +200,34 @@ class Holdings:
         self._sizes[object_id] = max(size_bytes, self._sizes.get(object_id, 0))
 
     def remove(self, object_id: ObjectId) -> None:
-        """Nothing of it is here any more."""
+        """Remove an object from the inventory, whether it is complete or partial."""
         self._own.pop(object_id, None)
         self._remnants.pop(object_id, None)
         self._sizes.pop(object_id, None)
 
     def broke(self, object_id: ObjectId) -> None:
-        """Not all of it is here (any more), but something may be."""
+        """Record that at most a part of the object is on disk."""
         self._sizes.pop(object_id, None)
         self._remnants[object_id] = None
 
 
 class CopyPlacing:
-    """Places copies of objects on repository agents. `is_present` tells who is here, `name` how people call a node.
+    """Asks repository agents to store copies of an object until there are enough.
 
-    Transitions of one placing:
+    Transitions of one placement:
+        -      place                                     -> asked  the highest-ranked repository agents
+        asked  StoreCopyResponse: stored                 -> asked  the copy is counted
+        asked  StoreCopyResponse: rejected               -> asked  the next candidate is tried
+        asked  CopyProgress                              -> asked  that node's timeout is extended
+        asked  CopyPlacementDue, short silence           -> asked  the request is resent
+        asked  CopyPlacementDue, long silence            -> asked  timed out, the next candidates are tried
+        asked  a node goes offline                       -> asked  it is dropped, the next candidate is tried
+        asked  an offline node returns                   -> asked  it becomes the last candidate
+        asked  enough copies, or no candidate is left    -> -      finished with the existing copies
 
-        -      place                           -> asked  the nearest repository agents
-        asked  CopyAnswer: kept                -> asked  counted
-        asked  CopyAnswer: refused             -> asked  the next candidate is asked
-        asked  CopyProgress                    -> asked  that node gets more time
-        asked  PlacingDue, silent for a moment -> asked  asked again: the question was lost, or it restarted
-        asked  PlacingDue, silent for long     -> asked  given up, the next candidates are asked
-        asked  a node is gone                  -> asked  neither asked nor counted, the next candidate is asked
-        asked  a gone node is back             -> asked  the last candidate
-        asked  enough are kept, or none is left to ask  -> -  concluded with the copies there are
-
-    Invariants: who refused or was given up is not asked again; a placing concludes exactly once; at most `PLACINGS_MAX` are
-    open. A copy on a node that died before the conclusion does not count. A reason begins with the name of who gave it: nobody
-    speaks for others.
+    Invariants: a node that rejected or timed out is not tried again. A placement finishes exactly once, and
+    at most `PLACEMENTS_MAX` are open. A copy on a node that went offline before the end does not count. Each
+    reason is prefixed with the name of the node that gave it, so a node cannot impersonate another.
     """
 
     def __init__(
@@ -245,9 +255,13 @@ class CopyPlacing:
         now: Instant,
         service: ServiceId | None = None,
     ) -> None:
-        """Place copies until `wanted` nodes hold one. `kept` hold one already; `candidates` are asked in order.
+        """Start placing copies of an object until `wanted` nodes store one.
 
-        `then` is told how it ended: at once when nobody has to be asked.
+        Args:
+            candidates: The nodes to try, in order.
+            holders: The nodes whose copies already count.
+            sources: The nodes from which the object can be fetched.
+            on_done: Called with the result, immediately if no request is needed.
         """
         nonce = self._outbox.new_id()
         placing = _Placing(object_id, size_bytes, wanted, sources, list(candidates), list(kept), {}, [], then)
@@ -259,7 +273,7 @@ class CopyPlacing:
         self._advance(nonce, now)
 
     def progress(self, object_id: ObjectId) -> PlacingProgress | None:
-        """How far the placing of this object is, if one is open."""
+        """Return the progress of the object's placement, or None if none is in progress."""
         for placing in self._open.values():
             if placing.object == object_id:
                 done = tuple(asked.done_bytes for asked in placing.asked.values())
@@ -267,18 +281,20 @@ class CopyPlacing:
         return None
 
     def objects(self) -> tuple[ObjectId, ...]:
-        """The objects of open placings, sorted."""
+        """Return the objects whose placement is in progress, sorted."""
         return tuple(sorted(dict.fromkeys(placing.object for placing in self._open.values())))
 
     def remind(self) -> None:
-        """Tell those who hold a copy already that it is still wanted, though nothing may refer to it yet."""
+        """Query the holders in each open placement, so that they do not garbage-collect the still
+        unreferenced copy.
+        """
         for nonce, placing in self._open.items():
             for node in placing.kept:
                 self._outbox.send(node, CopyQuery((placing.object,), nonce))
 
     @hears(CopyProgress)
     def progressed(self, peer: NodeId, message: CopyProgress, now: Instant) -> None:
-        """A node that was asked is about it."""
+        """Record a node's fetch progress and extend its timeout."""
         placing = self._open.get(message.nonce)
         asked = placing.asked.get(peer) if placing is not None else None
         if placing is not None and asked is not None and placing.object == message.object:
@@ -287,7 +303,7 @@ class CopyPlacing:
 
     @hears(CopyAnswer)
     def answered(self, peer: NodeId, answer: CopyAnswer, now: Instant) -> None:
-        """A repository agent answered."""
+        """Count a stored copy or record the rejection, and continue the placement."""
         placing = self._open.get(answer.nonce)
         if placing is None or peer not in placing.asked or placing.object != answer.object:
             return
@@ -300,7 +316,7 @@ class CopyPlacing:
 
     @hears(PlacingDue)
     def due(self, timer: PlacingDue, late_s: float, now: Instant) -> None:
-        """Those who are silent are asked again; those who have been for too long are given up."""
+        """Resend the request to silent nodes, and replace those that have timed out."""
         placing = self._open.get(timer.nonce)
         if placing is None or placing.round != timer.round or not placing.asked:
             return
@@ -321,7 +337,7 @@ class CopyPlacing:
 
     @hears(PresenceChanged)
     def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Neither wait for those who are gone nor count on them."""
+        """Drop offline nodes from all open placements, and make returning nodes candidates again."""
         here = self._is_present
         for nonce, placing in list(self._open.items()):
             gone = [node for node in (*placing.asked, *placing.kept) if not here(node)]
@@ -350,18 +366,21 @@ class CopyPlacing:
         placing.then(CopiesPlaced(placing.object, tuple(placing.kept), placing.wanted, reasons))
 
     def _ask(self, node: NodeId, nonce: int, placing: _Placing) -> None:
-        """Asking twice changes nothing there."""
+        """Send a `StoreCopyRequest`, which is idempotent."""
         sources = tuple(dict.fromkeys((*placing.sources, *placing.kept)))
         self._outbox.send(node, KeepCopy(placing.object, placing.size_bytes, sources, nonce, placing.service))
 
     def _arm(self, nonce: int, placing: _Placing, now: Instant) -> None:
-        """Wake when somebody may have to be asked again."""
+        """Set the timer for the next retry."""
         placing.round += 1
         self._outbox.wake_in(self._config.ask_again_s, PlacingDue(nonce, placing.round), now)
 
 
 class CopiesPlaced(msgspec.Struct, frozen=True):
-    """A placing is over: `holders` have durable copies (the asking node is not among them unless it was)."""
+    """The result of a copy placement. `holders` store durable copies, and `reasons` explain the failures.
+
+    The requesting node is a holder only if it was one at the start.
+    """
 
     object: ObjectId
     holders: tuple[NodeId, ...]
@@ -370,7 +389,9 @@ class CopiesPlaced(msgspec.Struct, frozen=True):
 
 
 class PlacingProgress(msgspec.Struct, frozen=True):
-    """How far a placing is: copies that are durable, of so many wanted; bytes of each one on its way."""
+    """The progress of a copy placement: the durable and wanted copies, and the bytes done of each
+    transfer.
+    """
 
     kept: int
     wanted: int
@@ -379,7 +400,7 @@ class PlacingProgress(msgspec.Struct, frozen=True):
 
 
 class _Placing(msgspec.Struct):
-    """One object on its way to its copies."""
+    """The state of one object's placement."""
 
     object: ObjectId
     size_bytes: int
@@ -393,11 +414,11 @@ class _Placing(msgspec.Struct):
     round: int = 0
     service: ServiceId | None = None
     gone: list[NodeId] = []
-    """Those who were asked or held a copy, and are not here now."""
+    """Nodes that had a request or a copy and are now offline."""
 
 
 class _Asked(msgspec.Struct):
-    """A node that was asked: when it was last heard (or asked first), when it was asked last, and how far it is."""
+    """An unanswered request to one node, with its last sign of life, its last resend and its progress."""
 
     heard_s: float
     asked_s: float
@@ -405,10 +426,13 @@ class _Asked(msgspec.Struct):
 
 
 class CopyCounting:
-    """Which of the nodes that should hold objects do hold them? `ranked` gives the present repository agents, nearest first.
+    """Counts the copies of objects by querying the nodes that should store them.
 
-    A count asks each of the first ranked repository agents once, and concludes when all have answered or `query_timeout_s` is
-    over. Invariants: it concludes exactly once; only those who were asked are counted; at most `counts_open_max` are open.
+    `ranked` returns the online repository agents for an object in rendezvous order. A count queries each of
+    the first agents once, and ends when all have responded or after `query_timeout_s`.
+
+    Invariants: a count ends exactly once, only queried nodes are counted, and at most `counts_open_max`
+    counts are open.
     """
 
     def __init__(
@@ -429,7 +453,11 @@ class CopyCounting:
     def begin(
         self, objects: Sequence[ObjectId], then: Callable[[Holders, Instant], None], now: Instant
     ) -> None:
-        """Begin a count; `then` is told who holds them: at once when there is nobody to ask, or too many are open."""
+        """Start finding the nodes that store each of `objects`, and pass the result to `on_done`.
+
+        The callback runs immediately, with only the local copies, if there is no node to query or too many
+        counts are open.
+        """
         nonce = self._outbox.new_id()
         count = _Count({one: [self._me] if self._holdings.holds(one) else [] for one in objects}, then, {})
         if len(self._open) < self._config.counts_open_max:
@@ -442,7 +470,7 @@ class CopyCounting:
 
     @hears(CopiesHeld)
     def answered(self, peer: NodeId, answer: CopiesHeld, now: Instant) -> None:
-        """Somebody says what it holds of what it was asked about."""
+        """Record which of the queried objects `peer` stores, and end the count after the last response."""
         count = self._open.get(answer.nonce)
         if count is None or peer not in count.missing:
             return
@@ -458,7 +486,7 @@ class CopyCounting:
 
     @hears(CopyCountDue)
     def due(self, timer: CopyCountDue, late_s: float, now: Instant) -> None:
-        """There was time enough to answer."""
+        """End a count that has timed out with the responses received so far."""
         if timer.nonce in self._open:
             self._conclude(timer.nonce, now)
 
@@ -483,7 +511,7 @@ class CopyCounting:
 
 
 class _Count(msgspec.Struct):
-    """An open count, and whose answers are missing: how many of each node."""
+    """An open count, with the number of outstanding responses per node."""
 
     holders: dict[ObjectId, list[NodeId]]
     then: Callable[[Holders, Instant], None]
@@ -491,25 +519,24 @@ class _Count(msgspec.Struct):
 
 
 class CopyKeeping:
-    """Holds copies for others, within what the owner gives of the disk (`given_bytes`).
+    """Fetches and stores copies at the request of other nodes, within the contributed `capacity_bytes`.
 
-    Transitions of one object that was asked for:
+    Transitions of one requested object:
+        -                  StoreCopyRequest, no space          -> -                  rejected
+        -                  StoreCopyRequest, enough space      -> waiting, fetching  fetching if a slot is free
+        waiting            a slot is free                      -> fetching
+        waiting            StoreCopyRequest, CopyProgressDue   -> waiting            requester added; progress sent
+        fetching           StoreCopyRequest, CopyProgressDue   -> fetching           requester added; progress sent
+        waiting, fetching  ObjectFetched, ObjectStored         -> held               all requests succeed
+        waiting, fetching  FetchFailed                         -> -                  all requests are rejected
+        held               StoreCopyRequest                    -> held               immediate response
+        -                  ObjectStored: put locally           -> held
+        held               dropped, removed, corrupted         -> -
+        held               corrupted                           -> waiting, fetching  an intact copy is fetched
 
-        -                  KeepCopy, no room             -> -                 refused
-        -                  KeepCopy, room                -> waiting, fetching  as there is a slot
-        waiting            a slot is free                -> fetching
-        waiting            KeepCopy, KeepingDue          -> waiting           one more asker; every asker is told
-        fetching           KeepCopy, KeepingDue          -> fetching          one more asker; every asker is told
-        waiting, fetching  ObjectFetched, ObjectStored   -> held              every asker is answered
-        waiting, fetching  FetchFailed                   -> -                 every asker is refused
-        held               KeepCopy                      -> held              answered at once
-        -                  ObjectStored: put here        -> held
-        held               given up, eliminated, damaged  -> -
-        held               damaged                       -> waiting, fetching  a sound copy is sought
-
-    Invariants: at most `fetches_at_once` fetches run; the others queue (bounded). What was promised and is not here yet
-    counts against the owner's disk like what is; what the owner put here for the own use counts only once it is kept for
-    others, which is refused when it does not fit.
+    Invariants: at most `fetches_at_once` fetches run, and the others wait in a bounded queue. Pending copies
+    count against the capacity like stored ones. An object that the owner stored for its own use counts only
+    once it is stored for others, which is rejected if it does not fit.
     """
 
     def __init__(
@@ -524,7 +551,7 @@ class CopyKeeping:
         self._telling = False
 
     def asked(self, peer: NodeId, ask: KeepCopy, now: Instant) -> None:
-        """Somebody wants a copy here."""
+        """Handle a request to store a copy: confirm an existing one, queue a fetch, or reject the request."""
         if self._holdings.holds(ask.object):
             kept = self._holdings.claim(ask.object, self._given_bytes())
             self._outbox.send(peer, CopyAnswer(ask.object, ask.nonce, kept, "" if kept else DISK_FULL))
@@ -544,12 +571,12 @@ class CopyKeeping:
         self._pump()
 
     def wanted(self) -> tuple[ObjectId, ...]:
-        """What is on its way here, sorted."""
+        """Return the objects that are queued or being fetched, sorted."""
         return tuple(sorted([*self._queue, *(one.object for one in self._fetching.values())]))
 
     @hears(KeepingDue)
     def due(self, timer: KeepingDue, late_s: float, now: Instant) -> None:
-        """Tell those who wait that their copies are on their way."""
+        """Send `CopyProgress` to every node that waits for a copy."""
         self._telling = False
         for wanted in (*self._fetching.values(), *self._queue.values()):
             for peer, nonce in wanted.askers:
@@ -560,7 +587,7 @@ class CopyKeeping:
             self._tell_later(now)
 
     def _fetched(self, event: Outcome, now: Instant) -> None:
-        """A fetch ended, or goes on."""
+        """Record a fetch's progress, or respond to its requesters when it ends."""
         if isinstance(event, FetchProgressed):
             self._fetching[event.id].done_bytes = event.done_bytes
             return
@@ -599,7 +626,7 @@ class CopyKeeping:
 
 
 class _Wanted(msgspec.Struct):
-    """An object that somebody asked this node to hold."""
+    """An object that other nodes requested this node to store."""
 
     object: ObjectId
     size_bytes: int
@@ -609,25 +636,23 @@ class _Wanted(msgspec.Struct):
 
 
 class CopyRepair:
-    """Remakes copies that were lost, and gives up those that are too many.
+    """Replaces lost copies of objects and deletes surplus ones.
 
-    Judged at every count of copies, by each node that holds the object or a part of it. `ranked` are the present repository
-    agents, nearest first; the first `copies` of them should hold it:
+    Every node that stores all or part of an object applies these rules after each count. The first `copies`
+    online repository agents in rendezvous order should store the object.
 
-        I am the first ranked holder (or nobody ranked holds it and I do), and too few hold it:
-            fewer than `urgent_copies`               -> remade at once
-            else, for `remake_after_s` without break -> remade, not faster than `remake_bytes_s`
-        I need not hold it, all who should do:
-            for `surplus_kept_s` without a break     -> my copy goes
-        More is here than the owner gives (any more), to all or to its member:
-            two who are ranked before me hold it,
-            or `copies` others                       -> my copy goes at once
-            else                                     -> a copy is made elsewhere at once
-        I have a part of it, and should hold it or
-            too few do                               -> healed: the rest is fetched from whoever has it
+    - Too few copies: the highest-ranked holder repairs them, or any holder if no ranked node has one. Below
+      `urgent_copies` it acts at once. Otherwise it waits for `repair_after_s` and is limited to
+      `repair_bytes_per_s`.
+    - A surplus copy: it is deleted after all preferred nodes have stored the object for `surplus_kept_s`
+      without interruption.
+    - Over the contributed space or the member's share: the copy is deleted at once if `urgent_copies`
+      higher-ranked nodes or `copies` other nodes store the object. Otherwise a copy is first placed
+      elsewhere.
+    - A partial copy: the rest is fetched if this node should store the object or there are too few copies.
 
-    Invariants: at most `remakes_at_once` remakes are open, one per object; a copy is given up only while others say that they
-    hold the object, who by the same rules keep theirs: `copies` of them, or `urgent_copies` that are ranked before this node.
+    Invariants: at most `repairs_at_once` repairs are open, one per object. A copy is deleted only while
+    enough other nodes report copies that the same rules make them keep.
     """
 
     def __init__(
@@ -639,7 +664,9 @@ class CopyRepair:
         placing: CopyPlacing,
         excess_bytes: Callable[[], int],
     ) -> None:
-        """`excess_bytes`: by how much what is here is more than the owner gives; 0 or less when it is not."""
+        """`excess_bytes` returns by how much disk use exceeds the contributed space, or at most 0 if it does
+        not.
+        """
         self._me = me
         self._config = config
         self._outbox = outbox
@@ -654,7 +681,7 @@ class CopyRepair:
         self._next: ObjectId = ObjectId(b"")
 
     def window(self, referenced: Sequence[ObjectId]) -> list[ObjectId]:
-        """Which of the referenced objects to count now: those here, so many at a time, all in their turn."""
+        """Return the next batch of locally stored, referenced objects to count, in round-robin order."""
         here = [one for one in self._holdings.held() if one in referenced]
         here = sorted([*here, *(one for one in self._holdings.remnants() if one in referenced)])
         for since in (self._short_since_s, self._surplus_since_s):
@@ -668,7 +695,12 @@ class CopyRepair:
         return chosen
 
     def judge(self, counted: Sequence[Counted], now: Instant) -> list[ObjectId]:
-        """Act on a count; returns the objects of which a part is here and the whole should be. Scarce ones first."""
+        """Repair, evict or delete copies according to a count, starting with the objects that have the
+        fewest.
+
+        Returns:
+            The partial local objects that the caller should fetch completely.
+        """
         to_heal = []
         excess_bytes = self._excess_bytes()
         for one in sorted(counted, key=lambda one: (len(one.holders), one.object)):
@@ -687,7 +719,7 @@ class CopyRepair:
         return to_heal
 
     def _is_wanted(self, one: Counted) -> bool:
-        """Whether the part that is here should become a whole."""
+        """Return whether the partial local copy should be completed."""
         wanted = min(self._config.copies, len(one.ranked))
         enough = sum(node in one.ranked for node in one.holders) >= wanted
         return self._me in one.ranked[: self._config.copies] or one.in_use or not enough
@@ -701,12 +733,14 @@ class CopyRepair:
         self._short_since_s.pop(one.object, None)
         since_s = self._surplus_since_s.setdefault(one.object, now.boot_s)
         if now.boot_s - since_s >= self._config.surplus_kept_s:
-            # Until it is gone (it may be in use) it goes on to be counted.
+            # The object may be in use, so it is counted until it is actually deleted.
             self._surplus_since_s[one.object] = now.boot_s
             self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
 
     def _move_away(self, one: Counted, now: Instant) -> None:
-        """The owner gives less than what is here: the copy goes as soon as others have it."""
+        """Free contributed space: delete the local copy if others suffice, or else first place copies
+        elsewhere.
+        """
         others = [node for node in one.ranked if node in one.holders and node != self._me]
         place = one.ranked.index(self._me) if self._me in one.ranked else len(one.ranked)
         before = sum(node in one.holders for node in one.ranked[:place])
@@ -748,7 +782,7 @@ class CopyRepair:
         sources: tuple[NodeId, ...],
         now: Instant,
     ) -> None:
-        """Have copies made. What is missing after that is seen at the next count."""
+        """Start a placement. The next count detects copies that are still missing."""
         self._remaking[one.object] = None
         self._placing.begin(
             one.object, one.size_bytes, wanted, candidates, holders, sources, self._placed, now
@@ -758,7 +792,10 @@ class CopyRepair:
         del self._remaking[placed.object]
 
     def _spend(self, size_bytes: int, now: Instant) -> bool:
-        """Take it from what may be remade without hurry; a large object leaves a debt that the others wait for."""
+        """Charge a token bucket for non-urgent repairs.
+
+        A large object leaves a debt that delays later ones.
+        """
         elapsed_s = max(0.0, now.boot_s - self._budget_at_s)
         grown = self._budget_bytes + elapsed_s * self._config.remake_bytes_s
         self._budget_bytes = min(grown, self._config.remake_burst_bytes)
@@ -770,7 +807,10 @@ class CopyRepair:
 
 
 class Counted(msgspec.Struct, frozen=True):
-    """One object as a count found it. `in_use`: a service runs from it, so that a copy too many may stay."""
+    """The result of counting one object's copies.
+
+    `in_use` means that a service needs it, so a surplus copy stays.
+    """
 
     object: ObjectId
     size_bytes: int
@@ -781,14 +821,14 @@ class Counted(msgspec.Struct, frozen=True):
 
 
 class Upkeep:
-    """Forgets objects that nothing refers to, on every node: also on those that only put or ran them.
+    """Deletes unreferenced objects. It runs on every node, including those that only uploaded or ran them.
 
-    What refers to an object: the existing services, the named objects, and whatever goes on with it here (a put that is not
-    acknowledged, a copy on its way); the caller knows. Whoever asks about an object (`touch`) shows that something elsewhere
-    will refer to it.
+    The caller supplies the references: services, named objects, and local work such as unacknowledged uploads
+    and pending copies. A query from another node (`touch`) indicates that a reference is about to appear.
 
-    Invariant: an object is forgotten only after it was unreferenced for `unreferenced_kept_s` without a break, so that what
-    was just put has time to be named, and a rolling change to end. What is here of it in part goes alike.
+    Invariant: a complete or partial object is deleted only after it has been unreferenced for
+    `unreferenced_kept_s` without interruption. That leaves time to name a new object or finish a rolling
+    update.
     """
 
     def __init__(self, config: CopiesConfig, outbox: Outbox, holdings: Holdings) -> None:
@@ -798,12 +838,12 @@ class Upkeep:
         self._since_s: dict[ObjectId, float] = {}
 
     def touch(self, object_id: ObjectId, now: Instant) -> None:
-        """Somebody asked about the object: its time begins anew."""
+        """Restart the grace period of an unreferenced object."""
         if object_id in self._since_s:
             self._since_s[object_id] = now.boot_s
 
     def look(self, referenced: Iterable[ObjectId], now: Instant) -> None:
-        """Forget what has been unreferenced for long enough."""
+        """Delete the local objects that have been missing from `referenced` for the whole grace period."""
         named = dict.fromkeys(referenced)
         here = (*self._holdings.held(), *self._holdings.remnants())
         unnamed = [held for held in here if held not in named]

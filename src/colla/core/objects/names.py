@@ -1,17 +1,18 @@
-"""The group's named objects: which object each path leads to, as this node knows it from records and membership.
+"""The group's object namespace: which object each path points to, derived from records and membership.
 
-There is one key per path: its subject is a hash over the path, which the body spells out; so a path may be long, and what is
-removed needs no more than the hash. A removal is a version of the path like any other: what is written concurrently to it is
-a conflict, not lost.
+Each path has one record key. Its subject is a hash of the path and the body contains the path itself, so
+paths can be long and a removal needs only the hash. A removal is a version like any other, so a concurrent
+write becomes a conflict and is not lost.
 
 Invariants:
-- The view is a pure function of the records held and of the membership: same sets, same names.
-- Of concurrent versions of a path the later stamp wins; the others are shown as conflicts, and what they lead to is kept,
-  until somebody writes the path again who has seen them.
-- Every member but a guest may write every path: the file space is the group's. What another has written is replaced only
-  where the writer says so (`expected`, or `replace`).
-- But paths below `.services/ID/` are that service's, in a topic of their own. They count while it exists, from computers that may
-  run it; from one that was taken out up to the frontier named then, until the owner has taken these over (`programs`).
+- The namespace is a pure function of the stored records and the membership.
+- Among concurrent versions of a path, the later timestamp wins. The others are reported as conflicts, and
+  their objects are retained until a writer who has seen them writes the path again.
+- Every member except a guest may write every path. Another member's version is replaced only on explicit
+  request (`expected` or `replace`).
+- Paths below `.services/ID/` belong to that service and have their own topic. Their records are valid while
+  the service exists, if an allowed node wrote them. Records of a node that is no longer allowed stay valid up
+  to the frontier set at that time, until the owner reissues them (see `service_objects`).
 """
 
 from __future__ import annotations
@@ -47,28 +48,34 @@ from colla.model.service import WrappedKey
 
 KIND_NAME = "name"
 KIND_KEY, KIND_CLOSED, KIND_ENDED = "key", "closed", "ended"
-"""Beside the names of programs. Each subject there begins with the service's id; that of the tombstone `ended` is no more."""
+"""Other record kinds in the services' topic.
+
+Each subject starts with the service id; that of the `ended` tombstone is just the id.
+"""
 SERVICES_FOLDER = ".services/"
 SERVICE_PATTERN = re.compile(re.escape(SERVICES_FOLDER) + "([0-9a-f]{32})/")
 HISTORY_FOLDER = ".history/"
-"""Among the names of a service: the cuts of its data, which are not its program's to see."""
+"""The directory for volume snapshots among a service's names. It is hidden from the service itself."""
 NEEDS_MAX = 1024
 NOTE_BYTES_MAX = 512
 SEALED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
 TOPICS = (TOPIC_OBJECTS, TOPIC_PROGRAMS)
 RECIPIENTS_MAX = 300
-"""Computers that one object is sealed for: their keys fit one record."""
+"""The most nodes that one object can be encrypted for. Their wrapped keys fit in one record."""
 SIZE_MAX = 2**60
 NOTHING = ObjectId(b"")
-"""As `expected`: the path must lead nowhere."""
+"""As the value of `expected`, requires that the path does not exist."""
 
 Needed: TypeAlias = tuple[Annotated[ObjectId, KEY], Annotated[int, Meta(ge=0, le=SIZE_MAX)]]
 Items: TypeAlias = list[tuple[Key, bytes]]
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
-    """The path leads to this object. `size_bytes` of content and `files` as its author counted them, before sealing."""
+    """The body of a record that binds a path to an object.
+
+    `size_bytes` and `files` describe the content before encryption, as counted by the author.
+    """
 
     path: Annotated[str, Meta(min_length=1, max_length=PATH_BYTES_MAX)]
     object: Annotated[ObjectId, KEY]
@@ -79,41 +86,45 @@ class Named(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     sealing: Sealing | None = None
     under: UnderKey | None = None
     needs: Annotated[tuple[Needed, ...], Meta(max_length=NEEDS_MAX)] = ()
-    """Further objects without which this one is of no use: they are kept as long."""
+    """(id, size in bytes) of other objects that this one needs. They are retained as long as it is."""
     note: Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)] = b""
-    """What can be known of it without getting it. Not sealed."""
+    """Unencrypted metadata that can be read without fetching the object."""
 
     @property
     def objects(self) -> dict[ObjectId, int]:
-        """All that the name keeps, with their sizes in bytes."""
+        """All objects that this name references, with their sizes in bytes."""
         return {self.object: self.stored_bytes, **dict(self.needs)}
 
 
 class UnderKey(msgspec.Struct, frozen=True, array_like=True):
-    """The content key of what a program keeps, sealed under the key of its service that has this id."""
+    """The content key of a service's object, encrypted with the service key identified by `key_id`."""
 
     key: Annotated[bytes, Meta(min_length=SUBJECT_BYTES, max_length=SUBJECT_BYTES)]
     sealed: Annotated[bytes, Meta(min_length=SEALED_KEY_BYTES, max_length=SEALED_KEY_BYTES)]
 
 
 class KeyGiven(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `key`: a key of a service, for all to whom the author ever gave it, who `made` it or was given it."""
+    """The body of a `key` record: a service key, wrapped for every node that the author has shared it
+    with.
+    """
 
     made: bool
     keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=RECIPIENTS_MAX)]
 
 
 class Closed(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `closed`, from the service's owner: no frontier of that log counts any more that is not beyond this."""
+    """The body of a `closed` record, with which a service's owner cancels a log's frontiers up to
+    `number`.
+    """
 
     number: int
 
 
 class Sealing(msgspec.Struct, frozen=True, array_like=True):
-    """The object's content is sealed for these members; `to_group`: for whoever is one, now and later.
+    """The recipients of an encrypted object: `members`, or with `to_group` all current and future members.
 
-    `keys` has those of their computers' that the author knew. Computers that come later get theirs from the
-    owner's computers.
+    `keys` has the wrapped content key for each recipient node that the author knew. Nodes that join later get
+    theirs from the owner's nodes.
     """
 
     to_group: bool
@@ -122,7 +133,7 @@ class Sealing(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Unnamed(msgspec.Struct, frozen=True, array_like=True, tag="removed"):
-    """The path leads nowhere any more."""
+    """The body of a record that removes a path."""
 
 
 Body: TypeAlias = Named | Unnamed
@@ -133,7 +144,7 @@ _decode_closed = msgspec.msgpack.Decoder(Closed).decode
 
 
 class Names:
-    """See the module's docstring."""
+    """The group's mapping from paths to objects, kept up to date as records and permissions change."""
 
     def __init__(
         self,
@@ -156,11 +167,11 @@ class Names:
     # Reading.
 
     def find(self, path: str) -> Entry | None:
-        """The entry of a path that leads somewhere, or has a conflict that does."""
+        """Return the entry of `path`, or None if neither it nor a conflicting version points to an object."""
         return self._entries.get(key_of(path))
 
     def entries(self, prefix: str = "") -> Iterator[Entry]:
-        """All entries whose path is `prefix` or begins with it, in the order of their paths."""
+        """Yield the entries whose path starts with `prefix`, sorted by path."""
         if self._paths is None:
             self._paths = {self._entries[key].path: key for key in self._entries}
             self._paths = dict(sorted(self._paths.items()))
@@ -169,7 +180,7 @@ class Names:
                 yield self._entries[key]
 
     def referenced(self) -> dict[ObjectId, int]:
-        """Every object that a path leads to, losers of conflicts included, with its size in bytes."""
+        """Return every object that a path or a conflicting version references, with its size in bytes."""
         found: dict[ObjectId, int] = {}
         for entry in self._entries.values():
             for version in (entry.current, *entry.conflicts):
@@ -178,33 +189,41 @@ class Names:
         return found
 
     def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """The same objects, each with who named it, or made the service whose program did."""
+        """Yield each referenced object with the member it is charged to: the name's writer, or the service's
+        creator.
+        """
         for key, entry in self._entries.items():
             service = self._catalogue.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
             for one in (entry.current, *entry.conflicts):
                 for kept in one.named.objects if one.named is not None else ():
                     yield kept, one.member if service is None else service.specification.owner
 
-    # Reading what is a service's.
+    # Reading the names of a service.
 
     def written(self, service: ServiceId) -> Collection[Key]:
-        """Its names of which a record counts, the removed ones included."""
+        """Return the keys of the service's names that have a valid record, including removed names."""
         return self._written.get(service, {})
 
     def keys_used(self, service: ServiceId) -> list[bytes]:
-        """The ids of the keys under which its objects are sealed, sorted."""
+        """Return the sorted ids of the service keys that the service's objects are encrypted with."""
         entries = [self._entries[key] for key in self.written(service) if key in self._entries]
         named = [one.named for entry in entries for one in (entry.current, *entry.conflicts)]
         return sorted({one.under.key for one in named if one is not None and one.under is not None})
 
     def reached(self, service: ServiceId) -> Frontiers:
-        """Of each log the number of the last of its names that counts."""
+        """Return (log name, highest record number) for each log that has valid name records of the
+        service.
+        """
         records = [record for key in self.written(service) for record in self._counting(key)]
         last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
         return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
 
     def frontiers(self, service: ServiceId) -> dict[bytes, int]:
-        """Those of its frontiers that its owner has not closed."""
+        """Return the service's frontiers that its owner has not closed, as log name -> record number.
+
+        A frontier keeps the earlier records of a node valid after the node is no longer allowed to run the
+        service.
+        """
         known = self._catalogue.service(service)
         if known is None:
             return {}
@@ -221,7 +240,7 @@ class Names:
         return self._frontiers[service]
 
     def left_behind(self, service: ServiceId) -> list[Record]:
-        """The last words on its names that count by a frontier only."""
+        """Return the service's current name records whose authors are no longer allowed to run it."""
         last = [record for key in self.written(service) for record in undominated(self._counting(key))]
         return [record for record in last if not self._is_entrusted(record)]
 
@@ -229,7 +248,7 @@ class Names:
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
-        """Records changed: does a path lead elsewhere now?"""
+        """Update the paths whose records changed, and emit `NamesChanged` if an entry differs."""
         changed = dict.fromkeys(change.key for change in changes if change.topic in TOPICS)
         closing = {_service_at(key): None for key in changed if key.kind == KIND_CLOSED}
         keys = [*(key for key in changed if key.kind == KIND_NAME), *self._of_services(closing)]
@@ -237,7 +256,9 @@ class Names:
 
     @hears(CatalogueChanged)
     def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> list[Conclusion]:
-        """Services came, ended, or may run elsewhere: do other names of them count now?"""
+        """Revalidate the names of services that were created or removed, or whose owner or allowed nodes
+        changed.
+        """
         other: dict[ServiceId, None] = {}
         for service in services:
             before, known = self._judged_by.pop(service, ()), self._catalogue.service(service)
@@ -249,17 +270,23 @@ class Names:
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> list[Conclusion]:
-        """Who may write changed: does a path lead elsewhere now?"""
+        """Revalidate all names, because write permissions may have changed."""
         return [NamesChanged()] if self._refresh(self._all()) else []
 
-    # Operations: each returns the items to write, or raises `CollaError`.
+    # Operations. Each returns the items to write, or raises `CollaError`.
 
     def name(
         self, named: Named, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> Items:
-        """Let `named.path` lead to an object. With `expected`: only if it leads there (`NOTHING`: nowhere) now.
+        """Return the record items that bind `binding.path` to an object.
 
-        Raises `bad_name`, `not_allowed`, `changed_meanwhile` (not as expected), `name_taken` (another member's).
+        Args:
+            expected: The object that the path must point to now, or `NO_OBJECT` if it must not exist. None
+                skips the check.
+            replace: Allow overwriting another member's version.
+        Raises:
+            CollaError: `bad_name`, `not_allowed`, `changed_meanwhile` if `expected` does not match, or
+                `name_taken`.
         """
         path = self.check(named.path, author, expected, replace=replace)
         return [(key_of(path), encode_body(msgspec.structs.replace(named, path=path)))]
@@ -267,7 +294,11 @@ class Names:
     def remove(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> Items:
-        """Let the path lead nowhere. Raises as `name`, and `not_found`."""
+        """Return the record items that remove `path`. The arguments are those of `bind`.
+
+        Raises:
+            CollaError: `not_found`, or an error of `bind`.
+        """
         path = clean_path(path)
         if self.find(path) is None:
             raise no_such_object(path)
@@ -277,7 +308,10 @@ class Names:
     def check(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> str:
-        """Whether `author` may write the path now; returns it cleaned. Raises as `name`."""
+        """Check that `author` may write `path` now, and return the normalized path.
+
+        Raises the errors of `bind`.
+        """
         path = clean_path(path)
         if path.startswith(SERVICES_FOLDER) and service_of(path) is None:
             raise CollaError(
@@ -307,7 +341,7 @@ class Names:
             )
         return path
 
-    # Inside.
+    # Helpers.
 
     def _all(self) -> list[Key]:
         self._frontiers.clear()
@@ -336,7 +370,7 @@ class Names:
         return self._quarantine.read("the name", key.subject, lambda: self._merge(key), None)
 
     def _merge(self, key: Key) -> Entry | None:
-        """The path as its records give it; None when neither it nor a conflict leads anywhere."""
+        """Merge a path's records into an entry. Return None if no current version points to an object."""
         records = self._counting(key)
         if service := key.subject[:-SUBJECT_BYTES]:
             if records:
@@ -371,7 +405,7 @@ class Names:
         return known is not None and writer is not None and known.entrusted_to(record.log.node, writer.member)
 
     def _of_services(self, services: Collection[ServiceId]) -> list[Key]:
-        """The keys of their names, which are to be judged anew."""
+        """Drop the cached frontiers of `services`, and return the keys of their names for revalidation."""
         for service in services:
             self._frontiers.pop(service, None)
         keys = self._records.keys(TOPIC_PROGRAMS, KIND_NAME) if services else ()
@@ -386,7 +420,9 @@ class Names:
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One path. `conflicts`: concurrent versions that lost; `earlier`: what other nodes wrote before, newest first."""
+    """The state of one path: its winning version, concurrent `conflicts`, and `earlier` versions, newest
+    first.
+    """
 
     path: str
     current: Version
@@ -395,7 +431,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Version(msgspec.Struct, frozen=True):
-    """What one record says of a path: where it leads (`named`; None: removed), who says so, and when (Unix time)."""
+    """One version of a path, with its writer and Unix time. `binding` is None if the version is a removal."""
 
     named: Named | None
     member: MemberId
@@ -404,28 +440,28 @@ class Version(msgspec.Struct, frozen=True):
 
     @property
     def object(self) -> ObjectId:
-        """Empty when the path was removed."""
+        """The object that the path points to, or `NO_OBJECT` if it was removed."""
         return self.named.object if self.named is not None else NOTHING
 
 
 def key_of(path: str) -> Key:
-    """The key of the records about `path`, which `clean_path` returned."""
+    """Return the record key for a path that `normalize_path` returned."""
     return Key(KIND_NAME, (service_of(path) or b"") + digest(path.encode())[:SUBJECT_BYTES])
 
 
 def topic_of(key: Key) -> str:
-    """Where the records of a name stand."""
+    """Return the topic of a name's records, which differs for members' and services' names."""
     return TOPIC_OBJECTS if len(key.subject) == SUBJECT_BYTES else TOPIC_PROGRAMS
 
 
 def service_of(path: str) -> ServiceId | None:
-    """The service whose name this is; None for one of the members'."""
+    """Return the id of the service that owns a path below `.services/ID/`, or None for other paths."""
     found = SERVICE_PATTERN.match(path)
     return ServiceId(bytes.fromhex(found[1])) if found else None
 
 
 def is_history(path: str) -> bool:
-    """Whether it names a cut of a service's data."""
+    """Return whether `path` is in a service's directory of volume snapshots."""
     found = SERVICE_PATTERN.match(path)
     return found is not None and path.startswith(HISTORY_FOLDER, found.end())
 
@@ -435,9 +471,10 @@ def _service_at(key: Key) -> ServiceId:
 
 
 def clean_path(path: str) -> str:
-    """The path as it names an object: relative, `/` between its parts, in Unicode's normal form C.
+    """Validate a relative, slash-separated object path and return it in Unicode normal form C.
 
-    Raises `CollaError("bad_name")`.
+    Raises:
+        CollaError: `bad_name` if the path is invalid.
     """
     cleaned = unicodedata.normalize("NFC", path)
     try:
@@ -452,17 +489,17 @@ def clean_path(path: str) -> str:
 
 
 def no_such_object(path: str) -> CollaError:
-    """Nothing is called so (`not_found`)."""
+    """Return the `not_found` error for a path that names no object."""
     return CollaError("not_found", f"There is no object called {path!r}.", "`colla ls` lists them.")
 
 
 def wrap_info(group: bytes, object_id: ObjectId) -> bytes:
-    """What a wrapped content key is bound to: it opens this object and no other."""
+    """Return the context bytes that bind a wrapped content key to one object of one group."""
     return b"colla object 1" + group + object_id
 
 
 def register_names(book: RecordBook, quota: Quota = UNBOUNDED, of_service: Quota = UNBOUNDED) -> None:
-    """Let the book hold the records that name objects: the members', and those of each service."""
+    """Register the two topics of object names, for members and for services, in the record set."""
     book.register(TOPIC_OBJECTS, check_name_record, quota=quota)
     of_service = msgspec.structs.replace(of_service, family_bytes=RANDOM_ID_BYTES)
     book.register(TOPIC_PROGRAMS, _check_program_record, tombstone=KIND_ENDED, quota=of_service)
@@ -483,7 +520,10 @@ def _check_program_record(record: Record) -> None:
 
 
 def check_name_record(record: Record) -> None:
-    """Raise `ValueError` unless the body keeps the rules and stands under the key of its path. Other kinds pass."""
+    """Raise `ValueError` if a name record is malformed or its key does not match its path.
+
+    Other kinds pass.
+    """
     if record.key.kind != KIND_NAME:
         return
     if len(record.key.subject) != SUBJECT_BYTES:
@@ -498,7 +538,7 @@ def _check_name(record: Record) -> None:
             check_path(body.path)
         except BadPath as error:
             raise ValueError(error.message) from None
-        # Whether a path is in normal form depends on the version of Unicode: it is judged where a path is written only.
+        # Normalization depends on the Unicode version, so only the writing node checks it.
         if record.key != key_of(body.path):
             raise ValueError("the key of a name is not that of its path")
         if (body.under is None) != (record.log.topic == TOPIC_OBJECTS) or (body.under and body.sealing):

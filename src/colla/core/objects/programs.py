@@ -1,13 +1,13 @@
-"""What programs keep: sealed under keys of their service, within its quota, for as long as it exists (decision 0033).
+"""Objects that services store: encryption with service keys, quotas, and cleanup (decision 0033).
 
-Which of their names count is for `names` to say. This room writes them, and what has to be written about them later:
+`names` decides which name records are valid. This module prepares them, and writes these follow-up records:
+- If an allowed node lacks a service key, any node that has the key wraps it for that node.
+- If a node is no longer allowed, the owner's nodes reissue its records up to its frontier, and then close the
+  frontier.
+- If the service is removed, each node that wrote for it deletes those records with one tombstone.
 
-    a computer that may run the service lacks a key   whoever has the key wraps it for that computer
-    a computer was taken out                          the owner's computers say again what it wrote up to its frontier, and close that
-    the service was eliminated                        each computer that wrote for it ends all of that with one record
-
-Invariants: a computer seals under a key that it made itself and that, as far as it knows, went to nobody who may not run the
-service now. Keys are wrapped for computers that may run the service, and for no others.
+Invariants: a node encrypts only with a key that it created itself and that, as far as it knows, only
+currently allowed nodes have received. Keys are wrapped only for nodes that may run the service.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ from colla.model.service import WRAPPED_KEY_BYTES, Service, WrappedKey
 
 
 class ProgramsDue(Timer, frozen=True):
-    """Look what has to be written about the names of programs."""
+    """Timer to write pending key grants, reissued records and tombstones for services' objects."""
 
 
 class Programs:
-    """See the module."""
+    """Manages the encryption keys, quotas and cleanup of the objects that services store."""
 
     def __init__(self, setting: Setting, book: RecordBook, names: Names, writes: Writes) -> None:
         self._setting = setting
@@ -75,7 +75,11 @@ class Programs:
     # Writing and reading.
 
     def check(self, service: ServiceId, path: str) -> None:
-        """Whether this computer may write that name of the service. Raises `not_found`, `not_allowed`, `quota_reached`."""
+        """Check that this node may write `path` in the service's namespace.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed` or `quota_reached`.
+        """
         setting = self._setting
         known = setting.catalogue.service(service)
         if known is None:
@@ -93,7 +97,9 @@ class Programs:
             raise CollaError("quota_reached", text, "Eliminate one that is not needed: `colla eliminate`.")
 
     def _is_full(self, service: Service) -> bool:
-        """Whether the services of its maker fill their part of what this member's computers may write for programs."""
+        """Return whether the services of this service's creator have used up their quota on this member's
+        nodes.
+        """
         setting = self._setting
         sharer, member = setting.sharer(service.specification.owner), setting.member()
         theirs = [
@@ -106,7 +112,12 @@ class Programs:
         return sum(filled.get(one, 0) for one in theirs) >= self._config.programs_bytes
 
     def seal(self, service: ServiceId, named: Named, content_key: bytes) -> tuple[Items, Named]:
-        """What must be written before the name, which passed `check`; and the name with its content key sealed."""
+        """Encrypt an object's content key with a service key, creating that key if needed. Call `check_write`
+        first.
+
+        Returns:
+            The record items to write before the name, and `binding` with the encrypted content key.
+        """
         known = self._setting.catalogue.service(service)
         assert known is not None
         items: Items = []
@@ -119,7 +130,12 @@ class Programs:
         return items, replace(named, sealing=None, under=under)
 
     def content_key(self, named: Named) -> bytes:
-        """What opens the object of a service's name. Raises `not_recipient`, and `not_ready` while the key has not come."""
+        """Return the key that decrypts a service's object.
+
+        Raises:
+            CollaError: `not_recipient` if this node may not or cannot decrypt it, or `not_ready` until the
+                service key arrives.
+        """
         service = service_of(named.path)
         known = self._setting.catalogue.service(service) if service is not None else None
         if known is None or named.under is None or not self._may_run(known, self._setting.me):
@@ -136,11 +152,13 @@ class Programs:
                 "not_recipient", f"{named.path!r} was sealed wrongly.", "Write it anew."
             ) from None
 
-    # What has to be written later.
+    # Follow-up records.
 
     @hears(CatalogueChanged)
     def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
-        """Take over at once: the next write of who was taken out would replace the last one that counts."""
+        """Reissue records at once, because a disallowed node's next write would replace its last
+        valid one.
+        """
         for service in services:
             if self._names.written(service):
                 self._attempt(self._take_over, service, now)
@@ -148,7 +166,7 @@ class Programs:
 
     @hears(MembershipChanged, RoundBegan, BookOpened)
     def look_soon(self, now: Instant) -> None:
-        """Each after a pause of its own, so that mostly one passes a key on and the others see that it is done."""
+        """Schedule maintenance after a random delay, so that usually only one node shares each key."""
         if not self._waking and self._book.summary((TOPIC_PROGRAMS,)):
             self._waking = True
             pause_s = self._config.programs_pause_s * len(self._setting.presence.present())
@@ -156,7 +174,7 @@ class Programs:
 
     @hears(ProgramsDue)
     def due(self, timer: ProgramsDue, late_s: float, now: Instant) -> None:
-        """See the table of the module."""
+        """Write tombstones for removed services. For the others, reissue records and share missing keys."""
         self._waking = False
         for service in map(ServiceId, self._book.unended(TOPIC_PROGRAMS)):
             if self._setting.catalogue.eliminated(service):
@@ -167,7 +185,7 @@ class Programs:
                 self._attempt(self._pass_keys, known.id, now)
 
     def _attempt(self, write: Callable[[ServiceId, Instant], None], service: ServiceId, now: Instant) -> None:
-        """What cannot be written now is tried again in the next round; people are told once."""
+        """Call `write`. A failure is reported once per service and retried in the next round."""
         if not self._book.writable(TOPIC_PROGRAMS):
             return
         try:
@@ -184,7 +202,11 @@ class Programs:
         self._complained.pop(service, None)
 
     def _take_over(self, service: ServiceId, now: Instant) -> None:
-        """Who was taken out can replace its records, and sign others under old numbers: so its frontier is only a bridge."""
+        """On the owner's nodes, reissue the records of disallowed nodes and close their frontiers.
+
+        A frontier is only a stopgap, because a disallowed node can replace its records or sign new ones with
+        old numbers.
+        """
         setting = self._setting
         known = setting.catalogue.service(service)
         frontiers = self._names.frontiers(service)
@@ -232,13 +254,15 @@ class Programs:
         )
 
     def _readers(self, service: Service) -> list[NodeId]:
-        """The computers that may run it: this one first, then its owner's."""
+        """Return the nodes that may run the service: this node first, then those of the service's owner."""
         found = [one for one in self._setting.membership.nodes() if self._may_run(service, one.id)]
         found.sort(key=lambda one: (one.id != self._setting.me, one.member != service.owner))
         return [one.id for one in found]
 
     def _given(self, service: Service, about: Key) -> tuple[KeyGiven, dict[NodeId, None]]:
-        """What this computer has said of a key; and who has it, by its word and that of those that may run the service."""
+        """Return this node's grant of a key, and the nodes that have the key according to this and allowed
+        nodes.
+        """
         mine = KeyGiven(False, ())
         having: dict[NodeId, None] = {}
         for record in self._book.versions(TOPIC_PROGRAMS, about):
@@ -258,13 +282,16 @@ class Programs:
         return None
 
     def _open(self, service: ServiceId, about: Key) -> bytes | None:
-        """The key, whoever wrapped it for this computer: its id shows whether it is the right one."""
+        """Unwrap a service key from any grant for this node, and verify it against its id.
+
+        Return None on failure.
+        """
         for record in self._book.versions(TOPIC_PROGRAMS, about):
             mine = [one for one in decode_given(record.body).keys if one.node == self._setting.me]
             try:
                 key = self._own_key.unwrap(mine[0].wrapped, self._info(service)) if mine else None
             except UnsealError:
-                continue  # A liar's: another record may have the key.
+                continue  # The grant is forged; another may be valid.
             if key is not None and service + _id_of(key) == about.subject:
                 return key
         return None
@@ -275,7 +302,8 @@ class Programs:
             try:
                 wrapped = wrap(node, key, self._info(service), self._setting.rng.randbytes(EPHEMERAL_BYTES))
             except ValueError:
-                # A liar let in a computer whose id is no key: it is named, lest it be tried for ever, and gets nothing.
+                # A malicious member admitted a node whose id is not a key. List it with a dummy value to stop
+                # retries.
                 wrapped = bytes(WRAPPED_KEY_BYTES)
             found.append(WrappedKey(node, wrapped))
         return tuple(found)
@@ -289,5 +317,5 @@ def _id_of(key: bytes) -> bytes:
 
 
 def _cipher(key: bytes, object_id: ObjectId) -> ContentCipher:
-    """What seals the content key of one object, and nothing else."""
+    """Return a cipher that is used only for the content key of this object."""
     return ContentCipher(digest(b"colla service content 1" + key + object_id))

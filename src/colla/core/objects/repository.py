@@ -1,12 +1,12 @@
-"""The repository agent: keeps copies of the group's objects on its owner's disk, and looks after their number.
+"""The repository agent, which stores copies of the group's objects and maintains their number.
 
-Every node that holds a referenced object or a part of it periodically, and soon after presence changes, counts its copies;
-`CopyRepair` says what follows. What is here in part only, because it turned out damaged or a fetch broke off, is fetched
-again from the others, at once when damage is found and at every count until it is whole. When that fails and nobody
-says that it holds the object, people are told that it is lost.
+Every node that stores all or part of a referenced object counts its copies periodically, and soon after nodes
+go online or offline. `CopyRepair` acts on the result. A corrupted object is fetched again at once, and a
+partial one at every count until it is complete. If that fails and no node reports a copy, the user is
+notified that the object is lost.
 
-Counting goes on whatever the owner gives: an object that no repository agent holds (it was put before any was known, or all
-of them lost it) is offered to them by whoever still has it.
+Nodes count even if they contribute no disk space. An object that no repository agent stores, because it was
+uploaded before any was known or all lost it, is thus offered to them by any node that still has it.
 """
 
 from __future__ import annotations
@@ -55,11 +55,14 @@ from colla.model.record import TOPIC_CATALOGUE, TOPIC_MEMBERSHIP, Key
 from colla.model.service import SignedSpecification
 
 NAMED_MAX = 3
-"""Computers, services or files that one sentence names."""
+"""The most nodes, services or files that one message lists."""
 
 
 class RepositoryAgent:
-    """On every node: who gives no disk counts the copies of what is here all the same."""
+    """Stores, counts and repairs object copies.
+
+    It runs on every node, even one that contributes no disk space.
+    """
 
     def __init__(
         self,
@@ -88,11 +91,11 @@ class RepositoryAgent:
         self._lost: dict[ObjectId, None] = {}
 
     def lost(self) -> list[ObjectId]:
-        """The objects that are needed, and could be had from nobody when they were sought last."""
+        """Return the referenced objects of which the last search found no copy."""
         return [one for one in self._lost if not self._holdings.holds(one) and self._references.names_of(one)]
 
     def loss(self, object_id: ObjectId) -> CollaError:
-        """What people are told of such a one (`object_lost`)."""
+        """Return the `object_lost` error for an object, with a hint on how to recover it."""
         setting = self._setting
         away = [info.name for info in setting.membership.nodes() if not setting.presence.is_present(info.id)]
         named = ", ".join(away[:NAMED_MAX])
@@ -102,24 +105,28 @@ class RepositoryAgent:
         return CollaError("object_lost", text, f"{first} it again from the original: `{command}`.")
 
     def called(self, object_id: ObjectId) -> str:
-        """How people know the object."""
+        """Return a description of the object for messages: the services and paths that use it, or its short
+        id.
+        """
         return ", ".join(self._references.names_of(object_id)[:NAMED_MAX]) or f"the object {short(object_id)}"
 
     @hears(RoundBegan)
     def look_after(self, now: Instant) -> None:
-        """Forget what nothing refers to, neither in the group nor at work here."""
+        """Delete local objects that are neither referenced in the group nor part of a transfer in
+        progress.
+        """
         at_work = (*self._placing.objects(), *self.keeping.wanted())
         self._shares.tidy(self.keeping.wanted())
         self._upkeep.look((*self._references.objects(), *at_work), now)
 
     @hears(Resumed, PresenceChanged, CatalogueChanged, ContributionChanged, NamesChanged)
     def look_soon(self, *news: Any) -> None:
-        """Objects may lack copies now, or have too many."""
+        """Schedule a count soon, because objects may now have too few or too many copies."""
         self._check_in(self._config.check_soon_s, news[-1])
 
     @hears(KeepCopy)
     def keep(self, peer: NodeId, ask: KeepCopy, now: Instant) -> None:
-        """Somebody wants a copy here."""
+        """Accept a request to store a copy if the owner's contribution and the member's share allow it."""
         self._upkeep.touch(ask.object, now)
         carries = self._setting.own.contribution.carries(AgentKind.REPOSITORY)
         if not (carries or self._holdings.holds(ask.object)):
@@ -134,7 +141,7 @@ class RepositoryAgent:
 
     @hears(CopyQuery)
     def count_here(self, peer: NodeId, query: CopyQuery, now: Instant) -> None:
-        """Somebody asks which of these objects are here."""
+        """Respond with those of the queried objects that this node stores."""
         asked = query.objects[: self._config.objects_per_query_max]
         for object_id in asked:
             self._upkeep.touch(object_id, now)
@@ -143,26 +150,28 @@ class RepositoryAgent:
 
     @hears(CopyCheckDue)
     def check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:
-        """Look after the copies."""
+        """Start a count of copies, unless the timer is stale."""
         if timer.epoch == self._epoch:
             self._check(now)
 
     @hears(ObjectDamaged)
     def damaged(self, object_id: ObjectId, why: str, now: Instant) -> None:
-        """Bytes of it are corrupt: fetch them again."""
+        """Fetch a corrupted object again if it is still referenced."""
         size_bytes = self._references.objects().get(object_id)
         if size_bytes is not None:
             self._heal(object_id, size_bytes, now)
 
     @hears(FetchFailed)
     def not_fetched(self, request: int, object_id: ObjectId, why: str, now: Instant) -> None:
-        """Is it anywhere?"""
+        """Count the object's copies to find out whether it is lost."""
         self._counting.begin((object_id,), self._sought, now)
 
-    # Inside.
+    # Helpers.
 
     def _sought(self, holders: Holders, now: Instant) -> None:
-        """What cannot be brought here was counted."""
+        """Report referenced objects without copies as lost, except while nodes are still offline after a
+        start.
+        """
         setting = self._setting
         own = setting.presence.entry(setting.me)
         early = own is None or now.boot_s - own.since_s < self._config.lost_after_start_s
@@ -185,7 +194,7 @@ class RepositoryAgent:
         self._setting.outbox.wake_in(seconds, CopyCheckDue(self._epoch), now)
 
     def _check(self, now: Instant) -> None:
-        """Begin a count: ask those who should hold what this node holds."""
+        """Schedule the next check, and count the copies of the next batch of local objects."""
         jitter = 0.5 + self._setting.rng.random()
         self._check_in(self._config.check_interval_s * jitter, now)
         self._placing.remind()
@@ -196,7 +205,7 @@ class RepositoryAgent:
         self._counting.begin(mine, partial(self._counted, self._counts), now)
 
     def _counted(self, count: int, holders: Holders, now: Instant) -> None:
-        """A count is over. One that a newer one overtook is of no use."""
+        """Repair copies according to a finished count, unless a newer count has started."""
         if count != self._counts:
             return
         self._lost = {one: None for one in self.lost() if not holders.get(one)}
@@ -212,7 +221,7 @@ class RepositoryAgent:
             self._heal(object_id, sizes[object_id], now)
 
     def _heal(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """A part of a copy is here: fetch what is missing of it from the other holders, who may have parts as well."""
+        """Fetch the missing parts of a partial object from other nodes, whose copies may be partial too."""
         if self._setting.own.contribution.carries(AgentKind.REPOSITORY):
             others = tuple(node for node in self._counting.ranked(object_id) if node != self._setting.me)
             holders = others[: self._config.healers_asked_max]
@@ -223,11 +232,11 @@ class RepositoryAgent:
 
 
 class References:
-    """What refers to objects: these must never be collected, and copies are kept of them.
+    """Computes which objects are referenced, and so must be replicated and never garbage-collected.
 
-    Services refer to what they run and to what they ran before (also as other nodes wrote it: a rollback needs it), and paths
-    to the named objects, the losers of conflicts included. What goes on at one node only (puts, copies on their way) is added
-    where forgetting is decided. Computed when asked, from the views.
+    A service references its current and earlier versions, including those written by other nodes, since a
+    rollback needs them. A path references its object and those of its conflicting versions. The caller adds
+    local work such as uploads and pending copies.
     """
 
     def __init__(
@@ -241,15 +250,19 @@ class References:
         self._of_services: dict[ObjectId, int] = {}
 
     def of_services(self) -> dict[ObjectId, int]:
-        """The objects of existing services, older versions included, with their sizes in bytes."""
-        # All that they follow from are the records of two topics, which seldom change.
+        """Return the objects of all existing services, including earlier versions, with their sizes
+        in bytes.
+        """
+        # The result depends only on the records of two topics, which rarely change.
         contents = (self._records.contents(TOPIC_CATALOGUE), self._records.contents(TOPIC_MEMBERSHIP))
         if contents != self._contents:
             self._contents, self._of_services = contents, self._look()
         return self._of_services
 
     def names_of(self, object_id: ObjectId) -> list[str]:
-        """The services that run from it and the paths that lead to it now, as parts of a sentence."""
+        """Return phrases for messages, such as "the service wiki", for the services and paths that use the
+        object.
+        """
         services = [one for one in self._catalogue.services() if one.specification.object == object_id]
         named = (entry.current.named for entry in self._names.entries())
         paths = [one.path for one in named if one is not None and object_id in one.objects]
@@ -274,20 +287,21 @@ class References:
             yield service.specification
 
     def members(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Each object with each member for whom it is kept."""
+        """Yield (object, member) for each referenced object and each member that it is stored for."""
         yield from ((one.object, one.owner) for one in self._specifications())
         yield from self._names.members()
 
     def objects(self) -> dict[ObjectId, int]:
-        """All of them, with their sizes in bytes."""
+        """Return all referenced objects, with their sizes in bytes."""
         return self._names.referenced() | self.of_services()
 
 
 class DiskShares:
-    """Holds each member to its share of the disk that the owner gives. Implements `replicas.ObjectsHere`.
+    """Enforces each member's share of the disk space that this node contributes.
 
-    An object counts to every member who refers to it, and may be here while one of them has room. Until somebody does, it
-    counts to who asked for it. What is here counts with its true size, whatever was told.
+    An object is charged to every member that references it, and may stay while one of them is within its
+    share. An unreferenced object is charged to the requester. Stored objects count with their real size, not
+    the declared one.
     """
 
     def __init__(self, setting: Setting, references: References, holdings: Holdings) -> None:
@@ -295,16 +309,22 @@ class DiskShares:
         self._references = references
         self._holdings = holdings
         self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
-        """For whom each object was asked, and its size as told; of those that are here or on their way."""
+        """The charged member and the declared size in bytes of each requested object that is stored or
+        pending.
+        """
 
     def holds(self, wanted: ObjectId) -> bool:
+        """Return whether the complete object is on this node's disk."""
         return self._holdings.holds(wanted)
 
     def bytes_given(self) -> int:
+        """Return how many bytes of the contributed disk space are in use."""
         return self._holdings.bytes_given()
 
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool:
-        """Whether there is room for this object beside all others; `member` wants it."""
+        """Return whether the object fits in the share of a member that references it, or of `member` if none
+        does.
+        """
         share = self._setting.own.contribution.share
         if share is None:
             return True
@@ -319,7 +339,11 @@ class DiskShares:
         )
 
     def grant(self, asker: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
-        """Whether a copy fits that a node asks for, for its member or a service that it may run; then it counts."""
+        """Reserve share space for a requested copy, and return whether it fits.
+
+        The copy is charged to the creator of `service` if `requester` may run that service, and otherwise to
+        the requester's member.
+        """
         if self._setting.own.contribution.share is None:
             return True
         known = self._setting.catalogue.service(service) if service is not None else None
@@ -333,18 +357,20 @@ class DiskShares:
 
     @hears(ObjectFetched)
     def fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """What is larger than was told, and too large, goes at once."""
+        """Delete a fetched object that is larger than declared and exceeds the member's share."""
         if object_id in self._granted:
             member, told_bytes = self._granted[object_id]
             if size_bytes > told_bytes and not self.fits(object_id, size_bytes, member):
                 self._setting.outbox.put(ForgetObject(self._setting.outbox.new_id(), object_id))
 
     def tidy(self, coming: Collection[ObjectId]) -> None:
-        """What is neither here nor on its way takes nobody's room."""
+        """Release the reservations of objects that are neither stored nor in `incoming`."""
         self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in coming}
 
     def beyond(self) -> dict[ObjectId, None]:
-        """What is here and should move away, since shares have become smaller."""
+        """Return the local objects that should move to other nodes because they exceed their members'
+        shares.
+        """
         share = self._setting.own.contribution.share
         if share is None:
             return {}

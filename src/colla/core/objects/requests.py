@@ -1,6 +1,6 @@
-"""What the API asks about objects: placing copies, naming, removing names, counting copies.
+"""Handlers for API requests about objects: placing and counting copies, and writing and removing names.
 
-Names are written as records and acknowledged like every write; copies are placed and counted by `copies`.
+Names are records and are acknowledged like any other write. `copies` places and counts the copies.
 """
 
 from __future__ import annotations
@@ -37,16 +37,18 @@ from colla.model.service import Hidden
 
 
 class PlaceObject(Request, frozen=True):
-    """Put copies of an object that is on this node's disk onto repository agents. Answer: `ObjectPlaced`."""
+    """Request to replicate a local object to repository agents. The response is `ObjectPlaced`."""
 
     object: ObjectId
     size_bytes: int
     service: ServiceId | None = None
-    """Whose program wrote it."""
+    """The service that wrote the object, if any."""
 
 
 class ObjectPlaced(msgspec.Struct, frozen=True):
-    """`copies` repository agents hold the object durably, of `wanted`; `reasons` of those that do not."""
+    """The response to `PlaceObject`: `copies` of the `wanted` copies are durable, and `reasons` explain the
+    rest.
+    """
 
     copies: int
     wanted: int
@@ -55,19 +57,21 @@ class ObjectPlaced(msgspec.Struct, frozen=True):
 
 
 class NameObject(Change, frozen=True):
-    """Let a path lead to an object. With `expected`: only if it leads there now (b"": nowhere). With `replace`: also
-    if it is another member's. Answer: `ObjectNamed`.
+    """Request to bind a path to an object. The response is `ObjectNamed`.
+
+    With `expected`, the path must currently point to that object (b"" means that it must not exist). With
+    `replace`, another member's version may be overwritten.
     """
 
     named: Named
     expected: ObjectId | None = None
     replace: bool = False
     content_key: Hidden | None = None
-    """What the object is sealed under, in hexadecimal digits, if the path is a service's."""
+    """The object's encryption key in hexadecimal. Required if the path belongs to a service."""
 
 
 class RemoveName(Change, frozen=True):
-    """Let a path lead nowhere; otherwise as `NameObject`. Answer: `ObjectNamed`."""
+    """Request to remove a path, with the same conditions as `NameObject`. The response is `ObjectNamed`."""
 
     path: str
     expected: ObjectId | None = None
@@ -75,32 +79,32 @@ class RemoveName(Change, frozen=True):
 
 
 class ObjectNamed(msgspec.Struct, frozen=True):
-    """What the path leads to is written on `copies` nodes, this one included."""
+    """The response when a change to `path` is durable on `copies` nodes, including this one."""
 
     path: str
     copies: int
 
 
 class CountCopies(Request, frozen=True):
-    """Who holds these objects? Answer: `CopiesFound`, after `query_timeout_s` at most."""
+    """Request to find the nodes that store `objects`. `CopyCountResult` follows within `query_timeout_s`."""
 
     objects: tuple[ObjectId, ...]
 
 
 class CopiesFound(msgspec.Struct, frozen=True):
-    """The present nodes that hold each object, this one included."""
+    """The online nodes that store each object, including this node."""
 
     holders: dict[ObjectId, tuple[NodeId, ...]]
 
 
 class PlaceDue(Timer, frozen=True):
-    """An object has waited long enough for somebody who could keep it."""
+    """Timer that ends a placement request's wait for other nodes to come online."""
 
     request: int
 
 
 class ObjectRequests:
-    """See the module."""
+    """Handles API requests to place and count object copies and to write object names."""
 
     def __init__(
         self,
@@ -125,17 +129,18 @@ class ObjectRequests:
         self._unplaced: dict[int, PlaceObject] = {}
 
     def progress(self, object_id: ObjectId) -> PlacingProgress | None:
-        """How far the placing of this object is, if one is open."""
+        """Return the progress of the object's placement, or None if none is in progress."""
         return self._placing.progress(object_id)
 
     @hears(PlaceDue)
     def place_due(self, timer: PlaceDue, late_s: float, now: Instant) -> None:
-        """Nobody came in time who could keep it."""
+        """Run a deferred placement although no other node came online in time."""
         if timer.request in self._unplaced:
             self._place(timer.request, self._unplaced.pop(timer.request), now)
 
     @hears(PresenceChanged)
     def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        """Run the deferred placements once another node is online."""
         if self._unplaced and not self._knows_nobody():
             for request_id, request in self._unplaced.items():
                 self._place(request_id, request, now)
@@ -145,7 +150,9 @@ class ObjectRequests:
 
     @hears(PlaceObject)
     def place(self, request_id: int, request: PlaceObject, now: Instant) -> None:
-        """A node that just joined or started learns within a moment who is here: before that it would place nothing."""
+        """Replicate an object. If no peer is known to be online yet, as after a start, wait briefly
+        for one.
+        """
         if not self._knows_nobody() or len(self._unplaced) >= self._setting.config.requests_pending_max:
             self._place(request_id, request, now)
             return
@@ -154,7 +161,12 @@ class ObjectRequests:
 
     @hears(NameObject)
     def name(self, request_id: int, request: NameObject, now: Instant) -> None:
-        """Raises as `Names.name` and `Programs.check`."""
+        """Write the record that binds a path to an object, and respond when it is durable.
+
+        Raises:
+            CollaError: An error of `ObjectNames.bind` or `ServiceObjects.check_write`, or `not_sealed` if a
+                service's object has no key.
+        """
         named = request.named
         items: list[tuple[Key, bytes]] = []
         if (service := service_of(named.path)) is not None:
@@ -169,7 +181,10 @@ class ObjectRequests:
 
     @hears(RemoveName)
     def remove_name(self, request_id: int, request: RemoveName, now: Instant) -> None:
-        """Raises as `Names.remove`."""
+        """Write the record that removes a path, and respond when it is durable.
+
+        Raises as `ObjectNames.remove` does.
+        """
         items = self._names.remove(
             request.path, self._setting.member(), request.expected, replace=request.replace
         )
@@ -179,7 +194,11 @@ class ObjectRequests:
 
     @hears(CountCopies)
     def count(self, request_id: int, request: CountCopies, now: Instant) -> None:
-        """Raises `CollaError("too_many")`."""
+        """Count the copies of the requested objects, and respond with their holders.
+
+        Raises:
+            CollaError: `too_many` if the request lists too many objects.
+        """
         if len(request.objects) > self._config.counted_per_request_max:
             raise CollaError("too_many", f"At most {self._config.counted_per_request_max} at a time.")
         self._counting.begin(
@@ -187,7 +206,9 @@ class ObjectRequests:
         )
 
     def _keeps_here(self, request: PlaceObject) -> bool:
-        """Whether the group may count on the copy here: if it does not fit what the owner gives, it is on its way only."""
+        """Count the local copy for the group if it fits in the contributed space, and return whether
+        it does.
+        """
         gives = self._setting.own.contribution
         return (
             gives.carries(AgentKind.REPOSITORY)
@@ -201,7 +222,9 @@ class ObjectRequests:
         )
 
     def _knows_nobody(self) -> bool:
-        """Whether there are other nodes and not one of them is known to be here: so it is just after a start."""
+        """Return whether the group has other nodes but none is known to be online, as is usual just after a
+        start.
+        """
         others = len(self._setting.membership.nodes()) > 1
         return others and len(self._setting.presence.present()) <= 1
 
@@ -220,7 +243,7 @@ class ObjectRequests:
         holders = placed.holders
         me = self._setting.me
         if len(holders) < placed.wanted and me not in holders and self._keeps_here(request):
-            # Others were nearer but could not: the copy from which all came is one as well.
+            # Higher-ranked nodes could not store the object, so the local source copy counts instead.
             holders = (*holders, me)
         self._answer(request_id, ObjectPlaced(len(holders), placed.wanted, placed.reasons, holders))
 

@@ -1,10 +1,10 @@
-"""Who is here now.
+"""Presence: which nodes of the group are online.
 
-presence     decides it, and composes the others: suspected, absent, back
-neighbours   who watches whom, who was heard when, the links to them
-knowledge    the table of who is here, and how news of it spreads
-echoes       whether a peer hears this node
-last_seen    when each was last here, for people
-oddities     a clock that is wrong, a key that runs twice, for people
-messages     what nodes say to each other about it
+    presence          coordinates the others, and decides whether a node is suspected, absent or back
+    failure_detector  monitoring rings, heartbeats, and links to neighbors
+    table             the presence table, with its gossip and anti-entropy
+    liveness_proof    proof that a peer receives this node's messages
+    last_seen         when each node was last online, and this node's uptime
+    anomalies         warnings about wrong clocks and duplicated node keys
+    messages          the messages and timers of the presence protocol
 """

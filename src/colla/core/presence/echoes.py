@@ -1,8 +1,8 @@
-"""Who hears this node: asked and answered once, in the envelope of every frame, for all rooms.
+"""Proof that a peer receives this node's messages, by a nonce echo in the envelope of every frame.
 
-Every frame carries the sender's newest nonce and the newest nonce that it had from the receiver. So whatever two nodes say to each
-other proves that they hear each other; where they have nothing to say, heartbeats carry the envelope. Who can send but not
-hear must neither rule nor be obeyed: whose word that matters to asks `Setting.hears_me`.
+Each frame carries the sender's latest nonce and the latest nonce that it received from the receiver. Any
+traffic therefore proves two-way connectivity, and heartbeats carry the envelope on idle links. A node that
+can send but not receive must neither lead nor be obeyed; subsystems check that through their `Context`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from colla.model.ids import NodeId
 
 
 class Echo(msgspec.Struct):
-    """What passed between this node and a peer: the nonce had from it, and what it echoed, counted in intervals, and when."""
+    """The echo state of one peer: its latest nonce, and which of this node's nonces it last echoed,
+    and when.
+    """
 
     theirs: int = 0
     issued: int = -1
@@ -27,13 +29,13 @@ class Echo(msgspec.Struct):
 
 
 class Echoes:
-    """See the module's docstring.
+    """Tracks when each peer last proved that it receives this node's frames, by echoing a recent nonce.
 
-    A nonce is the number of the interval in which it is sent, from a random one on, so that nothing has to be kept of it and
-    an echo from an earlier start seldom fits.
+    A nonce is the number of the current time interval plus a random offset. Nonces thus need no storage, and
+    an echo from before a restart rarely matches.
 
-    Invariant: `age_s` is the time since the peer proved that it had held something sent no more than `echo_s` before; each
-    interval's nonce proves it once. It was the link's peer all the while: nothing outlives a link.
+    Invariant: `age_s` is the time since the peer echoed a nonce that was at most `echo_s` old. Each
+    interval's nonce counts once, and no state outlives a link.
     """
 
     def __init__(self, config: PresenceConfig, rng: Random) -> None:
@@ -42,12 +44,12 @@ class Echoes:
         self._peers: dict[NodeId, Echo] = {}
 
     def proof(self, peer: NodeId, now: Instant) -> Proof:
-        """What a frame to the peer carries now."""
+        """Return the nonce and the echo to put in a frame to `peer`."""
         echo = self._peers.get(peer)
         return Proof(self._nonce(self._interval(now)), 0 if echo is None else echo.theirs)
 
     def heard(self, peer: NodeId, proof: Proof, now: Instant) -> None:
-        """A frame with this came from the peer."""
+        """Record the nonce in a frame from `peer`, and its echo if that is recent and new."""
         if not proof.nonce:
             return
         echo = self._peers.setdefault(peer, Echo())
@@ -59,12 +61,16 @@ class Echoes:
             echo.issued, echo.heard_s = interval - ago, now.boot_s
 
     def age_s(self, peer: NodeId, now_s: float) -> float:
-        """Seconds since the peer last proved that it hears this node; infinite for never."""
+        """Return the seconds since `peer` last proved that it receives this node's frames, or infinity if it
+        never did.
+        """
         echo = self._peers.get(peer)
         return inf if echo is None else now_s - echo.heard_s
 
     def forget(self, peer: NodeId) -> None:
-        """The link to the peer is gone, or another one: what was heard over the old one proves nothing."""
+        """Discard the peer's state when its link is closed or replaced, since old echoes prove
+        nothing then.
+        """
         self._peers.pop(peer, None)
 
     def _interval(self, now: Instant) -> int:

@@ -1,4 +1,4 @@
-"""What this node knows of who is here, and how such knowledge spreads."""
+"""The table of which nodes are online, and the gossip and anti-entropy protocols that replicate it."""
 
 from __future__ import annotations
 
@@ -29,35 +29,35 @@ from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import NodeId, digest
 
 HERE: tuple[PresencePhase, ...] = (PresencePhase.PRESENT, PresencePhase.SUSPECTED)
-"""The phases that count as present."""
+"""The phases in which a node counts as online."""
 DIGEST_BYTES = 8
 LAST_ID = b"\xff" * 32
 CLOCK_GRAIN_S = 1e-6
-"""Timers may come back a rounding error early."""
+"""Timers may fire early by a rounding error."""
 INDEX_AT_MOST_EVERY_S = 0.5
-"""A peer that asks again and again gets whole indexes no more often than this."""
+"""The minimum time between full indexes to one peer, however often it sends digests."""
 
 Spread = Callable[[Message, Sequence[NodeId]], None]
 
 
 class Table:
-    """What this node knows of who is here: one row a node, its own among them. The one writer is `Presence`.
+    """The presence state of every known node, including this one. `Presence` is the only writer.
 
-    Rows only grow: (start, revision, rank of the phase) never falls, except that a suspicion lapses. Whatever two nodes
-    exchange in whatever order, both end with the same rows. Suspicions are not compared, since they pass in seconds.
+    Rows are monotonic, as in SWIM: (start, revision, rank of the phase) never decreases, except when a
+    suspicion expires. Two tables converge whatever the order of their exchanges. Comparisons ignore
+    suspicions, which last only seconds.
 
     Transitions of one node's presence:
-
-        -          a genuine announcement                            -> present    the node appeared
-        present    the watchers agree on its silence, or told so     -> suspected  it is told, and may refute
+        -          a valid announcement                              -> present    the node appeared
+        present    its watchers agree on its silence, or gossip      -> suspected  it is notified and may refute
         present    its goodbye                                       -> left
-        suspected  a newer announcement, or the suspicion lapses     -> present    refuted
-        suspected  `refutation_s` over, and nobody here hears it     -> absent
+        suspected  a newer announcement, or the suspicion expires    -> present    refuted
+        suspected  `refutation_s` passed without direct contact      -> absent
         suspected  its goodbye                                       -> left
         absent     a newer announcement                              -> present    it is back
-        absent     its goodbye, late                                 -> left
+        absent     its delayed goodbye                               -> left
         left       a newer announcement                              -> present    it is back
-        present, suspected, absent, left  it is no member any more   -> -
+        present, suspected, absent, left  it is no longer a member   -> -
     """
 
     def __init__(self, config: PresenceConfig, role_of: Callable[[NodeId], Role | None]) -> None:
@@ -71,7 +71,7 @@ class Table:
         self._members: tuple[NodeInfo, ...] = ()
         self._digest: bytes | None = None
         self.changes = 0
-        """Counts changes of who is present and of what they carry."""
+        """Increases whenever the set of online nodes or their agents change."""
 
     def row(self, node: NodeId) -> Row | None:
         return self._rows.get(node)
@@ -81,16 +81,17 @@ class Table:
         return row.entry if row else None
 
     def here(self, node: NodeId) -> bool:
+        """Return whether the node is present or only suspected."""
         return node in self._here
 
     def present(self) -> tuple[NodeId, ...]:
-        """Sorted."""
+        """Return the online nodes, sorted."""
         if self._present is None:
             self._present = tuple(sorted(self._here))
         return self._present
 
     def carrying(self, agent: AgentKind) -> tuple[NodeId, ...]:
-        """Those present that carry the agent, sorted."""
+        """Return the online nodes that run an agent of the given kind, sorted."""
         known = self._carrying.get(agent)
         if known is None:
             known = tuple(
@@ -102,14 +103,17 @@ class Table:
         return known
 
     def away(self, members: tuple[NodeInfo, ...]) -> tuple[NodeId, ...]:
-        """Those of the members' nodes that are not present, in their order."""
+        """Return the ids of the nodes in `members` that are offline, in the same order."""
         if self._away is None or self._members is not members:
             self._members = members
             self._away = tuple(node.id for node in members if node.id not in self._here)
         return self._away
 
     def announce(self, announcement: Announcement, signed: SignedAnnouncement, now_s: float) -> Row:
-        """Put in a newer announcement: the node is present. Of what it gives only that counts which its member's role allows."""
+        """Store a newer announcement and mark its node as present.
+
+        Agents that its owner's role forbids are dropped.
+        """
         given = announcement.contribution
         announcement = self._allowed(announcement, given)
         node = announcement.node
@@ -134,7 +138,7 @@ class Table:
         return row
 
     def judge_anew(self) -> list[NodeId]:
-        """Roles may have changed. Returns the nodes that carry something else now, sorted."""
+        """Apply the members' current roles to all rows, and return the nodes whose agents changed, sorted."""
         changed = []
         for node, row in self._rows.items():
             before = row.entry.announcement
@@ -154,14 +158,14 @@ class Table:
         return replace(announcement, contribution=allowed)
 
     def put(self, node: NodeId, phase: PresencePhase, now_s: float) -> None:
-        """Let the node stand so; the row must exist."""
+        """Set the presence phase of a node that already has a row."""
         row = self._rows[node]
         absences, was_here = row.entry.absences, row.here
         if was_here and phase not in HERE:
             absences = (*absences, now_s)[-self._config.absences_kept_max :]
         if phase is PresencePhase.SUSPECTED:
             row.suspected_s = now_s
-        # A node that is suspected has been here since it appeared, so `since_s` outlives the suspicion.
+        # A suspected node still counts as online, so a suspicion does not reset `since_s`.
         since_s = row.entry.since_s if phase in HERE and was_here else now_s
         row.entry = replace(row.entry, phase=phase, since_s=since_s, absences=absences)
         self._digest = None
@@ -173,21 +177,21 @@ class Table:
             self._note_change()
 
     def suspect_anew(self, now_s: float) -> None:
-        """All suspicions begin now."""
+        """Restart the timeout of every open suspicion at `now_s`."""
         for node in self._here:
             row = self._rows[node]
             if row.phase is PresencePhase.SUSPECTED:
                 row.suspected_s = now_s
 
     def keep_only(self, members: Iterable[NodeId]) -> list[NodeId]:
-        """Forget all others; returns those of them that were present."""
+        """Delete the rows of nodes that are not in `members`, and return those that were online, sorted."""
         kept = dict.fromkeys(members)
         gone = [node for node in self._rows if node not in kept]
         were_here = [node for node in gone if self._rows[node].here]
         for node in gone:
             del self._rows[node]
             self._here.pop(node, None)
-        # Members that are gone for good would fill the table of a group that lives for decades.
+        # Without a limit, nodes that never return would fill the table of a long-lived group.
         away = [node for node, row in self._rows.items() if not row.here]
         excess = len(away) - self._config.departed_kept_max
         if excess > 0:
@@ -202,7 +206,7 @@ class Table:
     # Comparing tables.
 
     def digest(self) -> bytes:
-        """Equal for equal tables, suspicions aside."""
+        """Return a hash of the table that ignores suspicions."""
         if self._digest is None:
             parts = [
                 node + b"%d,%d,%d;" % (*row.version, _compared(row.phase))
@@ -212,7 +216,7 @@ class Table:
         return self._digest
 
     def index(self) -> list[TableIndex]:
-        """All rows without announcements, in pages that cover all ids without a gap."""
+        """Return all rows without their announcements, in pages that cover the whole id range."""
         size = self._config.table_index_max
         nodes = sorted(self._rows)
         pages: list[TableIndex] = []
@@ -226,7 +230,10 @@ class Table:
         return pages
 
     def compare(self, index: TableIndex) -> tuple[list[NodeId], list[NodeId]]:
-        """The nodes of which this table knows more than that page, and those of which it knows less."""
+        """Compare with a peer's index page.
+
+        Return the nodes whose rows are newer here, and those that are older.
+        """
         theirs = {claim.node: (*claim.version, _compared(claim.phase)) for claim in index.claims}
         newer: list[NodeId] = []
         older: list[NodeId] = []
@@ -242,7 +249,7 @@ class Table:
         return newer, sorted(older)
 
     def rows_of(self, nodes: Sequence[NodeId]) -> tuple[TableRow, ...]:
-        """The rows of those nodes that are known."""
+        """Return the wire form of the rows of `nodes`, skipping unknown nodes."""
         rows = [self._rows[node] for node in nodes if node in self._rows]
         return tuple(TableRow(row.claim(), row.signed) for row in rows)
 
@@ -255,12 +262,12 @@ class Table:
 
 @dataclass(slots=True)
 class Row:
-    """How one node stands, as of the newest announcement that it signed."""
+    """The presence state of one node, with its latest signed announcement."""
 
     signed: SignedAnnouncement
     entry: PresenceEntry
     given: Contribution
-    """What the node says that it gives; the entry has what counts of it."""
+    """The contribution that the node announced. `entry` has only the part that its owner's role allows."""
     suspected_s: float = 0.0
     goodbye: bytes = b""
 
@@ -274,10 +281,11 @@ class Row:
 
     @property
     def version(self) -> tuple[int, int]:
+        """The (start number, revision) of the announcement."""
         return (self.entry.announcement.start, self.entry.announcement.revision)
 
     def claim(self) -> PresenceClaim:
-        """The row as others hear of it."""
+        """Return the row's version and phase as a claim to send to other nodes."""
         return PresenceClaim(self.entry.node, *self.version, RANKED.index(self.phase), self.goodbye)
 
 
@@ -286,11 +294,11 @@ def _compared(phase: PresencePhase) -> int:
 
 
 class Exchange:
-    """Sessions over whole tables: two nodes find in a few small messages what one of them knows better.
+    """Reconciles the presence tables of two nodes in a few small messages.
 
-    A digest goes first; equal tables cost that one message. Otherwise the receiver answers with an index, and the sender with
-    the rows that are newer on its side and the names of those that are newer on the other. After a session that found a
-    difference comes another, until the tables are equal.
+    The initiator sends a digest, which is the only message if the tables are equal. Otherwise the peer
+    responds with an index, and the initiator sends its newer rows and requests the peer's. A session that
+    found a difference is repeated until the tables are equal.
     """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox, rng: Random, table: Table) -> None:
@@ -304,19 +312,22 @@ class Exchange:
         self._next_s: float | None = None
 
     def begin(self, peer: NodeId, now: Instant) -> None:
-        """Compare tables with the peer now, and once more soon in case messages get lost."""
+        """Compare tables with `peer` now, and again soon in case messages are lost."""
         self._left[peer] = self._config.table_agains_max
         self._again_s[peer] = now.boot_s + self._config.table_again_s
         self._compare(peer)
 
     def end(self, peer: NodeId) -> None:
-        """The link is gone."""
+        """Discard the state for a peer whose link has closed."""
         for remembered in (self._again_s, self._indexed_s):
             remembered.pop(peer, None)
         self._left.pop(peer, None)
 
     def round(self, accepted: Sequence[NodeId], now: Instant) -> None:
-        """Once a second: sessions that are due again, and now and then one with anybody."""
+        """Run the retries that are due, and occasionally compare with a random peer.
+
+        Called about once per second.
+        """
         for peer in [peer for peer, due_s in self._again_s.items() if due_s <= now.boot_s]:
             del self._again_s[peer]
             self._compare(peer)
@@ -334,7 +345,7 @@ class Exchange:
     # Messages.
 
     def digest(self, peer: NodeId, message: TableDigest, now: Instant) -> None:
-        """Answer with the index unless the tables are equal."""
+        """Respond to a peer's digest with the table's index if the tables differ, subject to a rate limit."""
         last_s = self._indexed_s.get(peer, NEVER)
         if message.digest == self._table.digest() or now.boot_s - last_s < INDEX_AT_MOST_EVERY_S:
             return
@@ -343,7 +354,9 @@ class Exchange:
             self._outbox.send(peer, page, unbarriered=True)
 
     def index(self, peer: NodeId, message: TableIndex, now: Instant) -> None:
-        """Answer with what is newer here, and ask for what is newer there."""
+        """Respond to a peer's index with the rows that are newer here, and request those that are newer
+        there.
+        """
         newer, older = self._table.compare(message)
         size = self._config.news_items_max
         for begin in range(0, max(len(newer), len(older)), size):
@@ -356,18 +369,19 @@ class Exchange:
             self._again_s[peer] = now.boot_s + self._config.table_again_s
 
     def wanted(self, peer: NodeId, nodes: Sequence[NodeId]) -> None:
-        """The peer asked for rows."""
+        """Send `peer` the requested rows of `nodes`."""
         rows = self._table.rows_of(nodes[: self._config.news_items_max])
         if rows:
             self._outbox.send(peer, TableRows(rows, ()), unbarriered=True)
 
 
 class Gossip:
-    """How news spreads: every node passes on what it did not know, over the links that it has anyway.
+    """Floods presence updates: every node forwards the updates that are new to it over its existing links.
 
-    The links of the rings form an expander, so a flood reaches everybody in two or three hops by several ways, which is what
-    makes a lost message harmless. News is collected for a tenth of a second, so that a healing partition, in which everybody
-    has something to say, costs few messages. What a node itself begins is repeated. One item per node is held, the latest.
+    The ring links form an expander graph, so an update reaches all nodes in two or three hops on several
+    paths, and a lost message is harmless. Updates are batched for about 100 ms, which keeps a healing
+    partition cheap. Updates that originate here are sent repeatedly. Only the latest update about each node
+    is queued.
     """
 
     def __init__(
@@ -377,7 +391,9 @@ class Gossip:
         spread: Spread,
         recipients: Callable[[bool], Sequence[NodeId]],
     ) -> None:
-        """`recipients(wide)` names the accepted peers to tell."""
+        """`recipients(wide)` returns the accepted peers to send to: as many as allowed if `wide`, or else a
+        few.
+        """
         self._config = config
         self._outbox = outbox
         self._spread = spread
@@ -390,23 +406,23 @@ class Gossip:
     def begin(
         self, node: NodeId, claim: PresenceClaim | None, announcement: SignedAnnouncement | None, now: Instant
     ) -> None:
-        """This node has something to say about `node`: tell all, several times."""
+        """Queue an update about `node` that originates here, to be sent widely and several times."""
         self._add(node, claim, announcement, True, self._config.news_repeats - 1, now)
 
     def pass_on(
         self, node: NodeId, claim: PresenceClaim | None, announcement: SignedAnnouncement | None, now: Instant
     ) -> None:
-        """This node heard something new about `node`: tell the neighbours."""
+        """Queue a received update about `node`, to be sent once to the neighbors."""
         self._add(node, claim, announcement, False, 0, now)
 
     def timer(self, timer: NewsDue, now: Instant) -> None:
-        """Collected or repeated news is due."""
+        """Send the batched or repeated updates, unless the timer is stale."""
         if timer.serial == self._serial:
             self._due_s = None
             self.flush(now)
 
     def flush(self, now: Instant) -> None:
-        """Send what is due, unless something was sent a moment ago: then soon."""
+        """Send the updates that are due, or schedule them if a batch was sent very recently."""
         if not self._items:
             return
         if now.boot_s < self._flushed_s + self._config.news_batch_s - CLOCK_GRAIN_S:
@@ -443,7 +459,7 @@ class Gossip:
         self._items.pop(node, None)
         self._items[node] = _Item(claim, announcement, wide, repeats, now.boot_s)
         if len(self._items) > self._config.news_pending_max:
-            # Sessions repair what is dropped here.
+            # Anti-entropy repairs what is dropped here.
             self._items.pop(next(iter(self._items)))
 
     def _schedule(self, now: Instant) -> None:
@@ -459,7 +475,7 @@ class Gossip:
 
 @dataclass(slots=True)
 class _Item:
-    """The latest about one node. `wide` goes to all links, else to some; `repeats` are still to come."""
+    """The latest queued update about one node. A `wide` one goes to all links, and `repeats` sends remain."""
 
     claim: PresenceClaim | None
     announcement: SignedAnnouncement | None

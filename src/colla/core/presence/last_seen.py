@@ -1,8 +1,7 @@
-"""Who comes and goes, told to the people at this node; and when each node was last known here, kept across restarts.
+"""Reports nodes that go online or offline, and persists when each node was last seen.
 
-And for how much of the last days this computer itself was on, by which it gets votes on data or not.
-
-What is on the disk may be behind by `seen_interval_s` after a crash.
+The module also tracks this node's uptime over the last days, which decides whether it is stable enough to
+vote on volumes. After a crash, the stored values may be up to `seen_interval_s` old.
 """
 
 from __future__ import annotations
@@ -40,13 +39,15 @@ TOLD = {
 
 
 class SeenDue(Timer, frozen=True):
-    """Put on the disk who is here."""
+    """Timer to persist the last-seen times of the online nodes."""
 
 
 class GroupAgent:
-    """What is left of the paper's GAPA, group administration and presence, beside the rooms that every node has for these.
+    """Records last-seen times and uptime, and reports presence changes as node events.
 
-    Who contributes it lets joiners in (`members/admission`) and watches its neighbours on the rings (`presence/neighbours`).
+    This is the remainder of the paper's group administration and presence agent (GAPA). A node that
+    contributes the agent also admits joining nodes (`members.admission`) and monitors its ring neighbors
+    (`presence.failure_detector`).
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -55,17 +56,19 @@ class GroupAgent:
         self.hours = Hours(setting.config, setting.durable)
 
     def start(self, now: Instant) -> None:
-        """The node starts."""
+        """Start the timer that periodically persists the last-seen times."""
         self._wake(now)
 
     @hears(SeenDue)
     def seen_due(self, timer: Timer, late_s: float, now: Instant) -> list[Conclusion]:
+        """Persist the last-seen times and the uptime, and check whether this node is still stable."""
         self._note(self._setting.presence.present(), now)
         self._wake(now)
         return self._judge()
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> list[Conclusion]:
+        """Count a system sleep as downtime, and check whether this node is still stable."""
         self.hours.advance(now)
         return self._judge()
 
@@ -76,6 +79,7 @@ class GroupAgent:
 
     @hears(StopRequested)
     def stopping(self, now: Instant) -> None:
+        """Persist the last-seen times before shutdown."""
         self._note(self._setting.presence.present(), now)
 
     def _note(self, nodes: Sequence[NodeId], now: Instant) -> None:
@@ -89,6 +93,7 @@ class GroupAgent:
 
     @hears(PresenceChanged)
     def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        """Persist when departed nodes were last seen, and log a node event for each change."""
         gone = (PresencePhase.ABSENT, PresencePhase.LEFT)
         went = [change.node for change in changes if change.phase in gone]
         if went:
@@ -97,20 +102,21 @@ class GroupAgent:
             if change.node == self._setting.me:
                 continue
             if change.phase is PresencePhase.PRESENT and not change.appeared:
-                continue  # It only said something new of itself.
+                continue  # The node only updated its announcement.
             text = "is here" if change.phase is PresencePhase.PRESENT else TOLD[change.phase]
             name = self._setting.name(change.node)
             self._setting.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 
 
 class Hours:
-    """When this computer was off or asleep. Only it can know: others are not always there to see.
+    """Tracks when this node was off or asleep, which other nodes cannot reliably observe.
 
-    Time is counted from its first start, by the boot clock; the wall clock only tells how long it was off between two starts.
+    Time is measured with the boot clock from the node's first start. The wall clock only measures the
+    downtime between two starts.
     """
 
     def __init__(self, config: Config, durable: Durable) -> None:
-        """A malformed cell counts as none."""
+        """Load the stored uptime. A malformed entry is ignored."""
         self._config = config
         self._boot_s = 0.0
         try:
@@ -122,13 +128,16 @@ class Hours:
         self._wall_s, self._age_s, self._gaps = kept
 
     def begin(self, now: Instant) -> bool:
-        """The node starts. Returns `is_steady`."""
+        """Count the downtime since the last run, and return `is_stable`."""
         self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
         self.advance(now)
         return self.is_steady
 
     def advance(self, now: Instant) -> None:
-        """It is on now. If that was not said for longer than is usual, it was not in between."""
+        """Record that the node is running now.
+
+        An unusually long gap since the last call counts as downtime.
+        """
         passed_s, self._boot_s = now.boot_s - self._boot_s, now.boot_s
         self._age_s += passed_s
         usual_s = self._config.presence.seen_interval_s
@@ -141,19 +150,21 @@ class Hours:
 
     @property
     def is_steady(self) -> bool:
+        """Whether the node's recent downtime is within the configured limit."""
         config = self._config.keeping
         allowed_s = (1 - config.steady_share) * min(self._age_s, config.steady_over_s)
         return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.forgiven_s)
 
     def write(self, now: Instant) -> StoreCell:
+        """Return the write that persists the uptime history."""
         return StoreCell(HOURS_CELL, msgspec.msgpack.encode((now.wall_s, self._age_s, self._gaps)))
 
 
 class LastSeen:
-    """When each node was last known here, by this node's own wall clock."""
+    """The persistent record of when each node was last online, by this node's wall clock."""
 
     def __init__(self, outbox: Outbox, durable: Durable) -> None:
-        """A malformed cell counts as none."""
+        """Load the stored times. A malformed entry is ignored."""
         self._outbox = outbox
         try:
             self._at_s = msgspec.msgpack.decode(durable.cells.get(CELL, b"\x80"), type=dict[NodeId, float])
@@ -161,13 +172,15 @@ class LastSeen:
             self._at_s = {}
 
     def at_s(self, node: NodeId) -> float:
-        """Unix time in seconds; 0.0 when the node was never seen here."""
+        """Return when `node` was last seen online as Unix time in seconds, or 0.0 if it never was."""
         return self._at_s.get(node, 0.0)
 
     def note(
         self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *also: StoreCell
     ) -> None:
-        """These nodes are here, or were until now; of nodes that are no `members` nothing is kept."""
+        """Persist that `nodes` were online until now, and drop the times of nodes that are not in
+        `members`.
+        """
         at_s = dict(self._at_s)
         at_s.update((node, now.wall_s) for node in nodes)
         known = dict.fromkeys(members)

@@ -1,4 +1,7 @@
-"""What nodes tell each other about who is here. Tags and fields are short: a heartbeat costs 4 bytes and its wrapping."""
+"""The messages and timers of the presence protocol.
+
+Tags are short: a heartbeat is 4 bytes plus its envelope.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ from colla.model.sharing import shared
 NUMBER_MAX = 2**62
 ANNOUNCEMENT_BYTES_MAX = 4096
 ITEMS_MAX = 128
-"""Verifying so many signatures takes about 15 ms."""
+"""Verifying this many signatures takes about 15 ms."""
 INDEX_MAX = 1024
 ADDRESS_CHARS_MAX = 255
 ENVIRONMENTS_MAX = 64
 
 _CONTEXT = b"colla announcement 1"
-"""Keeps a signature over an announcement from ever being one over a record, which is over group and payload."""
+"""Domain separation: a signature of an announcement must never be valid for a record."""
 _GOODBYE = b"colla goodbye 1"
 
 Node = Annotated[NodeId, KEY]
@@ -36,21 +39,24 @@ RANKED: tuple[PresencePhase, ...] = (
     PresencePhase.ABSENT,
     PresencePhase.LEFT,
 )
-"""A phase's place here is its rank: among claims about one version of a node the higher rank holds."""
+"""A phase's index is its rank. Among claims about the same version of a node, the higher rank wins."""
 
 
 class SignedAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """An `Announcement` in its author's exact bytes, and the signature over context, group and these."""
+    """An encoded `Announcement`, with its author's signature over the domain prefix, the group id and the
+    payload.
+    """
 
     payload: Annotated[bytes, Meta(max_length=ANNOUNCEMENT_BYTES_MAX)]
     signature: Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
 
 class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
-    """Somebody says how a node stands, as of version (start, revision) of its announcement.
+    """A statement of a node's presence phase at version (start, revision) of its announcement.
 
-    Whoever announces a higher version refutes all claims about lower ones. Claims are not signed, so none is believed
-    about a version that its node did not announce. That it left is believed at once, and so only with its own signature: `goodbye`.
+    An announcement with a higher version refutes all claims about lower ones, like SWIM's incarnation
+    numbers. Claims are unsigned, so those about a version that the node never announced are ignored. A claim
+    that the node left takes effect at once, and so needs the node's own signature in `goodbye`.
     """
 
     node: Node
@@ -69,44 +75,49 @@ class PresenceClaim(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Heartbeat(Message, frozen=True, tag="h"):
-    """I am here. `ask` wants heartbeats in return."""
+    """Signals that the sender is alive, and optionally requests heartbeats in return."""
 
     ask: bool = False
 
 
 class Probe(Message, frozen=True, tag="hp"):
-    """You are late. Are you here? Answered at once by a heartbeat, and by further ones for a while."""
+    """Asks a peer whose heartbeats are late to send one at once, and to keep sending them for a while."""
 
 
 class Silence(Message, frozen=True, tag="hs"):
-    """To the other watchers: I do not hear `subject`, which started as number `start`. Do you?"""
+    """Tells the other watchers of `subject` that the sender receives nothing from it.
+
+    `start` is its start number.
+    """
 
     subject: Node
     start: Number
 
 
 class Heard(Message, frozen=True, tag="hh"):
-    """I did hear it, so long ago."""
+    """The response to a `SilenceReport`: the sender received a message from `subject` `ago_ms` milliseconds
+    ago.
+    """
 
     subject: Node
     ago_ms: Number
 
 
 class News(Message, frozen=True, tag="pn"):
-    """What is new about somebody; who did not know it passes it on."""
+    """A gossip message with presence claims and announcements. The receiver forwards what is new to it."""
 
     claims: Annotated[tuple[PresenceClaim, ...], Meta(max_length=ITEMS_MAX)]
     announcements: Annotated[tuple[SignedAnnouncement, ...], Meta(max_length=ITEMS_MAX)]
 
 
 class TableDigest(Message, frozen=True, tag="pd"):
-    """A hash over all that I know of who is here. Is yours the same? No answer means yes."""
+    """A hash of the sender's presence table. The receiver responds only if its own table differs."""
 
     digest: Annotated[bytes, Meta(max_length=KEY_BYTES)]
 
 
 class TableIndex(Message, frozen=True, tag="pi"):
-    """All that I know of nodes with ids above `after` and up to `through`, without the announcements."""
+    """One page of the sender's presence table without announcements, for node ids in (`after`, `through`]."""
 
     after: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     through: Annotated[bytes, Meta(max_length=KEY_BYTES)]
@@ -114,33 +125,36 @@ class TableIndex(Message, frozen=True, tag="pi"):
 
 
 class TableRow(msgspec.Struct, frozen=True, array_like=True):
-    """How one node stands, with the newest announcement known."""
+    """One node's presence claim, with its latest known announcement."""
 
     claim: PresenceClaim
     announcement: SignedAnnouncement
 
 
 class TableRows(Message, frozen=True, tag="pr"):
-    """What is newer here, and the nodes of which the receiver knows more."""
+    """The presence rows that are newer at the sender, and the nodes whose rows it requests in return."""
 
     rows: Annotated[tuple[TableRow, ...], Meta(max_length=ITEMS_MAX)]
     wanted: Annotated[tuple[Node, ...], Meta(max_length=INDEX_MAX)]
 
 
 class PresenceTick(Timer, frozen=True):
-    """Heartbeats, probes and decisions are due: stale unless `serial` is the newest."""
+    """Timer for heartbeats, probes and failure detection. It is stale unless `serial` is the latest."""
 
     serial: int
 
 
 class NewsDue(Timer, frozen=True):
-    """Collected news is due: stale unless `serial` is the newest."""
+    """Timer to send batched presence updates. It is stale unless `serial` is the latest."""
 
     serial: int
 
 
 class SuspicionDue(Timer, frozen=True):
-    """The time to refute is over: stale when the node stands at another version or is not suspected."""
+    """Timer that ends a node's time to refute a suspicion.
+
+    It is stale if the node's version or phase has changed.
+    """
 
     node: NodeId
     start: int
@@ -161,11 +175,11 @@ PRESENCE_MESSAGES: tuple[type[Message], ...] = (
 PRESENCE_TIMERS: tuple[type[Timer], ...] = (PresenceTick, NewsDue, SuspicionDue)
 
 
-# What a node says of itself, signed.
+# Signed announcements.
 
 
 class _Bounds(msgspec.Struct, array_like=True):
-    """The lengths that are checked before anything is believed; the order of the fields is `Announcement`'s."""
+    """The size limits that a received announcement must meet. The field order is that of `Announcement`."""
 
     node: Annotated[bytes, KEY]
     start: Annotated[int, Meta(ge=0, lt=NUMBER_MAX)]
@@ -180,13 +194,17 @@ _bounds = msgspec.msgpack.Decoder(_Bounds)
 
 
 def sign_announcement(identity: Identity, announcement: Announcement) -> SignedAnnouncement:
-    """Sign what this node says of itself."""
+    """Encode this node's announcement and sign it with the node's key."""
     payload = msgspec.msgpack.encode(announcement)
     return SignedAnnouncement(payload, identity.secret.sign(_CONTEXT + identity.group + payload))
 
 
 def read_announcement(signed: SignedAnnouncement, addresses_max: int) -> Announcement:
-    """Decode without judging the signature. Raises `ValueError` when it is malformed or beyond a bound."""
+    """Decode an announcement without verifying its signature.
+
+    Raises:
+        ValueError: If it is malformed or exceeds a size limit.
+    """
     return _read(signed.payload, addresses_max)
 
 
@@ -203,29 +221,29 @@ def _read(payload: bytes, addresses_max: int) -> Announcement:
 
 
 def signature_holds(group: GroupId, announcement: Announcement, signed: SignedAnnouncement) -> bool:
-    """Whether the announced node signed these bytes."""
+    """Return whether `signed` has a valid signature of the node that it announces."""
     return verify(announcement.node, _CONTEXT + group + signed.payload, signed.signature)
 
 
 def sign_goodbye(identity: Identity, last: SignedAnnouncement) -> bytes:
-    """Sign that this announcement is the last one before the node stops."""
+    """Return this node's signature that it is shutting down and that `last` is its final announcement."""
     return identity.secret.sign(_GOODBYE + identity.group + last.payload)
 
 
 def goodbye_holds(group: GroupId, claim: PresenceClaim, last: SignedAnnouncement) -> bool:
-    """Whether the node itself said that it leaves."""
+    """Return whether the claim that a node left carries that node's valid signature over `last`."""
     whole = len(claim.goodbye) == SIGNATURE_BYTES
     return whole and verify(claim.node, _GOODBYE + group + last.payload, claim.goodbye)
 
 
 class Reconnect(Request, frozen=True):
-    """Dial an address (`colla connect`). Answer: `Reconnected`."""
+    """Request to dial `node`, or all offline nodes, at `address`. The response is `Reconnected`."""
 
     address: str
     node: NodeId = NodeId(b"")
 
 
 class Reconnected(msgspec.Struct, frozen=True):
-    """A link at that address was tried; links and presence follow by themselves."""
+    """The response to `Reconnect`. It only confirms that dialing has started."""
 
     address: str

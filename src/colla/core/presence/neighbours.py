@@ -1,4 +1,8 @@
-"""The nodes that this one has to do with: who watches whom, what is heard of them, and the links to them."""
+"""Failure detection: monitoring rings, heartbeats, agreement on silent nodes, and the links that they need.
+
+The design follows Rapid (Suresh et al., ATC 2018). A node's *watchers* are the ring neighbors that monitor
+it. Its *partners* are nodes that another subsystem wants to exchange heartbeats with.
+"""
 
 from __future__ import annotations
 
@@ -27,34 +31,40 @@ from colla.model.errors import UNDECODABLE
 from colla.model.ids import KEY_BYTES, NodeId, digest
 
 PROBES_BEFORE_LATE = 3
-"""A node counts as late for others' decisions only after so many probes went unanswered."""
+"""A node counts as late in other decisions only after this many unanswered probes."""
 ASKS_AT_FIRST = 5
-"""So many questions follow each other quickly; further ones are rarer, as the answer seems to stay the same."""
+"""This many silence reports are sent in quick succession.
+
+Later ones are slower, since the result rarely changes.
+"""
 RARER = 4
 PLACE_BYTES = 8
 RESORT_SHARE = 8
-"""When more than one in so many came or went, sorting all anew is cheaper than putting each in its place."""
+"""If more than one in this many nodes changed, sorting a ring again is cheaper than updating it."""
 ADDRESSES_CELL_PREFIX = "presence/addresses/"
 DIALS_PER_ROUND_MAX = 8
 BACKOFF = 1.5
 LATER_SIDE_S = 1.0
-"""The node with the higher id waits so long for the other's link, lest both dial at once."""
+"""The node with the higher id waits this long before it dials, so that both do not dial at once."""
 HOPS = 1
-"""A knock passes one node that knows a neighbour of the other, besides the one who is linked with it."""
+"""The number of extra hops that a dial-back request may take to reach a node that is linked to the target."""
 
 Ring: TypeAlias = list[tuple[bytes, NodeId]]
 
 
 class Neighbours:
-    """The nodes that this one has to do with: its watchers, whom it watches and its partners; and the rounds among them.
+    """Detects failed nodes by heartbeats and by agreement among each node's watchers.
 
-    Everybody heartbeats to its watchers and partners. Who is late is probed, and the watchers of a node judge its silence
-    together: one that has not heard it for `silence_s` asks the other watchers. Three that do not hear it (all, if there are
-    fewer) suspect it. A watcher that hears it keeps it from being suspected by the rest; one that does not answer for
-    `answer_wait_s` counts as silent, since it may have died together with the subject, and is doubted itself: it is watched
-    too, which is how a node that is cut off finds out within seconds that everybody is out of reach. Whoever was refuted
-    without having heard the subject itself (it may be unreachable from here alone) keeps quiet about it until it does hear
-    it, or until `quiet_s` are over.
+    Every node sends heartbeats to its watchers and partners, and probes peers that are late. A watcher that
+    has received nothing from a subject for `silence_s` sends a `SilenceReport` to the other watchers. The
+    subject is suspected when three watchers agree, or all if there are fewer.
+
+    Short of that, a watcher that still has contact prevents the suspicion. A watcher that does not respond
+    within `answer_wait_s` counts as agreeing, since it may have failed with the subject. It is then monitored
+    too, so a partitioned node learns within seconds that all others are unreachable.
+
+    A watcher whose suspicion was refuted without direct contact may be the only one that cannot reach the
+    subject. It stops reporting the subject until it has contact again or `false_suspicion_mute_s` has passed.
     """
 
     def __init__(
@@ -82,18 +92,20 @@ class Neighbours:
         self._by_purpose: dict[str, tuple[NodeId, ...]] = {}
         self._partners: dict[NodeId, None] = {}
         self._doubted: dict[NodeId, float] = {}
-        """Watchers that did not answer, and until when they are watched here as well."""
+        """Watchers that did not respond, and the time until which this node monitors them too."""
         self._minds: tuple[NodeId, ...] | None = None
         self._changes_seen = -1
         self._judged = (-1.0, -1.0)
-        """When everybody was judged last without anything to ask, and the longest silence then."""
+        """The time of the last check that found no silent node, and the longest silence in seconds at that
+        time.
+        """
         self._inquiries: dict[NodeId, _Inquiry] = {}
         self._refuted_s: dict[NodeId, float] = {}
 
-    # Who they are.
+    # Neighbors and partners.
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Replace the partners of one purpose."""
+        """Set the nodes to exchange heartbeats with for `purpose`, replacing the previous ones."""
         self._by_purpose[purpose] = tuple(node for node in nodes if node != self._own)
         if not nodes:
             del self._by_purpose[purpose]
@@ -110,19 +122,22 @@ class Neighbours:
             self._keep(now)
 
     def minds(self, node: NodeId) -> bool:
-        """Whether this node cares to hear from that one."""
+        """Return whether `node` is a partner or is watched by this node."""
         return node in self._partners or node in self._watched
 
     def is_near(self, node: NodeId) -> bool:
-        """Whether that node is a neighbour on the rings."""
+        """Return whether `node` watches this node or is watched by it."""
         return node in self._watched or node in self._watchers
 
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Who watches that node."""
+        """Return the nodes that monitor `node`."""
         return self._rings.watchers_of(node)
 
     def recipients(self, wide: bool) -> Sequence[NodeId]:
-        """The accepted peers to whom news goes: all of them, or neighbours on the rings and a few more."""
+        """Return the accepted peers to send gossip to, up to a limit that is higher if `wide`.
+
+        If there are more peers, ring neighbors are preferred and the rest are chosen at random.
+        """
         accepted = self._links.all_accepted()
         bound = self._config.news_spread_max if wide else self._config.forward_links_max
         if len(accepted) <= bound:
@@ -133,7 +148,7 @@ class Neighbours:
         return (*chosen, *self._rng.sample(rest, min(len(rest), bound - len(chosen))))
 
     def reshape(self, now: Instant) -> None:
-        """Compute the rings anew if who is present, or who carries a group agent, changed."""
+        """Recompute the monitoring rings if the online nodes or their group agents have changed."""
         if self._table.changes == self._changes_seen:
             return
         self._changes_seen = self._table.changes
@@ -166,7 +181,7 @@ class Neighbours:
         return list(dict.fromkeys([*self._watchers, *self._watched]))
 
     def _minded(self) -> Sequence[NodeId]:
-        """Those present of whom it matters whether they are heard."""
+        """Return the online nodes from which this node expects messages."""
         if self._doubted or self._changes_seen != self._table.changes:
             return self._who_matters()
         if self._minds is None:
@@ -180,7 +195,7 @@ class Neighbours:
     # Heartbeats and links.
 
     def greet_partner(self, peer: NodeId, now: Instant) -> None:
-        """A partner, or the link to one, is new: a probe brings the first echo at once."""
+        """Probe a new or newly linked partner, so that its first nonce echo arrives at once."""
         pair = self._pairs.get(peer)
         if not self._config.heartbeats:
             return
@@ -188,11 +203,14 @@ class Neighbours:
             self._pairs.probe(peer, pair, now)
 
     def want_links(self, now: Instant) -> None:
-        """Dial those neighbours and partners, present by all that is known, to which there is no link."""
+        """Dial the online neighbors and partners to which there is no link."""
         self._links.want([node for node in (*self._near(), *self._partners) if self._table.here(node)], now)
 
     def beat(self, now: Instant) -> None:
-        """One heartbeat to each watcher, partner and whoever asked lately; without heartbeats, ask the watched."""
+        """Send a heartbeat to each watcher, partner and recent subscriber.
+
+        If heartbeats are disabled, poll the watched nodes instead.
+        """
         if not self._config.heartbeats:
             for node in self._watched:
                 if self._table.here(node):
@@ -208,16 +226,17 @@ class Neighbours:
                 self._pairs.beat(node, ask=node in self._partners)
         self.want_links(now)
 
-    # Who is late.
+    # Late nodes.
 
     def hears(self, node: NodeId, now_s: float) -> bool:
-        """Whether that node was heard a moment ago, by this one itself."""
+        """Return whether this node recently received a message directly from `node`."""
         return now_s - self._pairs.heard_s(node) < self._late_s()
 
     def suspects_share(self, now_s: float) -> float:
-        """Which share of those it cares for is suspected or late beyond a few probes; one alone is none.
+        """Return the fraction (0 to 1) of monitored nodes that are suspected or late, or 0 if at most one is.
 
-        Many together mean that the fault is on this node's side. One of two or three is no sign of that.
+        A high fraction indicates a fault on this node's side. A single late node does not, even among two or
+        three.
         """
         minded = self._minded()
         if not minded:
@@ -230,7 +249,7 @@ class Neighbours:
         return bad / len(minded) if bad > 1 else 0.0
 
     def judge(self, now: Instant) -> list[NodeId]:
-        """Probe who is late; returns those on whose silence the watchers agree."""
+        """Probe the nodes that are late, and return those whose watchers agree that they are silent."""
         now_s, config, silent, longest_s = now.boot_s, self._config, False, -1.0
         late_after_s = config.late_after_s - CLOCK_GRAIN_S
         for node in self._minded():
@@ -248,7 +267,7 @@ class Neighbours:
             elif now_s - pair.probed_s >= self._probe_interval_s(silence_s) - CLOCK_GRAIN_S:
                 self._pairs.probe(node, pair, now)
             if silence_s >= self._late_s():
-                # Those who watch it too have to be asked soon.
+                # The other watchers will be needed soon, so open links to them now.
                 self._links.want(self._rings.watchers_of(node), now)
         if not (silent or self._inquiries or self._doubted):
             self._judged = (now_s, longest_s)
@@ -256,7 +275,7 @@ class Neighbours:
         return self._inquire(now)
 
     def next_judgement_s(self, now_s: float) -> float:
-        """When somebody will be late, or has to be probed or judged again."""
+        """Return the boot clock time at which `detect_failures` is next needed, or infinity if it is not."""
         judged_s, longest_s = self._judged
         if judged_s != now_s:
             longest_s = -1.0
@@ -272,37 +291,40 @@ class Neighbours:
         return self._config.late_after_s + PROBES_BEFORE_LATE * self._config.probe_interval_s
 
     def _probe_interval_s(self, silence_s: float) -> float:
-        """Long silences are probed once per heartbeat interval only."""
+        """Return the time between probes, which grows to the heartbeat interval after a long silence."""
         if silence_s < 2 * self._config.silence_s:
             return self._config.probe_interval_s
         return self._config.heartbeat_interval_s
 
-    # Judging silence together.
+    # Agreement on silence.
 
     def refuted(self, subject: NodeId, now_s: float) -> None:
-        """The subject showed that it lives: what was said of it before is void."""
+        """Cancel the vote on a subject that proved to be alive.
+
+        Without direct contact, stop reporting it for a while.
+        """
         inquiry = self._inquiries.pop(subject, None)
         if inquiry is not None and inquiry.asked and self._pairs.heard_s(subject) < inquiry.started_s:
             self._refuted_s[subject] = now_s
 
     def forget(self, subject: NodeId) -> None:
-        """The subject is not watched any more."""
+        """Discard the vote and refutation state of a subject that is no longer watched."""
         self._inquiries.pop(subject, None)
         self._refuted_s.pop(subject, None)
 
     def withdraw(self) -> None:
-        """This node was not listening: it takes part in no inquiry."""
+        """Abandon all open votes, because this node was stalled and its observations are unreliable."""
         self._inquiries.clear()
 
     def asked(self, peer: NodeId, message: Silence, now: Instant) -> None:
-        """Another watcher does not hear the subject: remember that, and tell it if this node does."""
+        """Record another watcher's silence report, and respond if this node has contact with the subject."""
         subject = message.subject
         row, pair = self._table.row(subject), self._pairs.get(subject)
         if row is None or not row.here or row.version[0] != message.start or pair is None:
             return
         hears = pair.heard_s > NEVER and not self._is_silent(subject, now.boot_s)
         if not self._config.heartbeats and hears and now.boot_s - pair.heard_s >= self._config.silence_s:
-            # It was not asked for a while: ask it now, and answer when that is known.
+            # The subject was not polled recently. Poll it now, and respond once the result is known.
             self._pairs.question(subject, now, self._links.accepted(subject))
             hears = False
         if hears:
@@ -313,7 +335,7 @@ class Neighbours:
         inquiry.answered[peer] = now.boot_s
 
     def answered(self, peer: NodeId, message: Heard, now: Instant) -> None:
-        """Another watcher hears the subject."""
+        """Record that another watcher has contact with the subject."""
         inquiry = self._inquiries.get(message.subject)
         if inquiry is not None:
             inquiry.hears[peer] = now.boot_s - message.ago_ms / 1000
@@ -321,7 +343,9 @@ class Neighbours:
             inquiry.silent.pop(peer, None)
 
     def _inquire(self, now: Instant) -> list[NodeId]:
-        """Ask where it is time to; returns the watched nodes on whose silence the watchers agree."""
+        """Send the silence reports that are due, and return the nodes whose watchers agree that they are
+        silent.
+        """
         watched = dict.fromkeys([*self._watched, *self._doubted])
         agreed: list[NodeId] = []
         for subject in watched:
@@ -339,7 +363,7 @@ class Neighbours:
         return agreed
 
     def _is_silent(self, subject: NodeId, now_s: float) -> bool:
-        """Whether this node has not heard the subject for the whole silence period."""
+        """Return whether this node has received nothing from the subject for `silence_s`."""
         pair = self._pairs.get(subject)
         return pair is not None and pair.silence_s(now_s) >= self._config.silence_s
 
@@ -384,7 +408,7 @@ class Neighbours:
             if inquiry.answered.get(node, NEVER) < since_s:
                 mute.append(node)
             elif node not in silent:
-                # It did hear the subject and has not said anything else yet.
+                # This watcher had contact with the subject and has not reported silence since.
                 return False
         for node in mute:
             if self._table.here(node):
@@ -407,22 +431,23 @@ class Neighbours:
 
 @dataclass(slots=True)
 class _Inquiry:
-    """What the watchers said of one silent subject."""
+    """The reports of the watchers about one silent subject."""
 
     started_s: float
     asked_s: float = NEVER
     asked: int = 0
     silent: dict[NodeId, float] = field(default_factory=dict)
-    """Who does not hear the subject, and when it said so."""
+    """The watchers that reported silence, and when they did."""
     hears: dict[NodeId, float] = field(default_factory=dict)
-    """Who does, and when it last heard the subject."""
+    """The watchers that have contact, and when they last received a message from the subject."""
     answered: dict[NodeId, float] = field(default_factory=dict)
 
 
 class Pairs:
-    """Heartbeats, one pair of nodes at a time, and who was heard when.
+    """Sends heartbeats and probes, and tracks the last contact with each monitored peer.
 
-    One heartbeat per pair and second serves presence and mastership alike: its envelope proves that the two hear each other.
+    One heartbeat per peer and second serves both presence and mastership, since its envelope proves two-way
+    connectivity.
     """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox) -> None:
@@ -434,12 +459,17 @@ class Pairs:
         return self._pairs.get(node)
 
     def heard_s(self, node: NodeId) -> float:
-        """When anything was heard from the node; `NEVER` when it is no pair, or was silent since it became one."""
+        """Return the boot clock time of the last message from `node`, or `NEVER` if it is untracked or sent
+        none.
+        """
         pair = self._pairs.get(node)
         return pair.heard_s if pair is not None else NEVER
 
     def begin(self, node: NodeId, clock_s: float) -> Pair:
-        """The pair, made when it is new."""
+        """Return the state of `node`.
+
+        If it is not tracked yet, start measuring its silence from `baseline_s`.
+        """
         pair = self._pairs.get(node)
         if pair is None:
             kind = Pair if self._config.heartbeats else AskedPair
@@ -447,9 +477,9 @@ class Pairs:
         return pair
 
     def question(self, node: NodeId, now: Instant, linked: bool) -> None:
-        """Without heartbeats: ask the node now, and count its silence from here unless that goes on already.
+        """Probe `node` and start measuring its silence, unless a probe is pending or heartbeats are enabled.
 
-        Without a link the question leaves with the first probe after it is up.
+        Without a link, the first probe is sent when the link is up.
         """
         pair = self.begin(node, now.boot_s)
         if isinstance(pair, AskedPair) and not pair.waits:
@@ -458,47 +488,47 @@ class Pairs:
                 self.probe(node, pair, now)
 
     def vouch(self, node: NodeId, now_s: float) -> None:
-        """The node announced itself through others: it lives, so its silence is counted anew."""
+        """Restart the silence timer of a node whose new announcement shows that it is alive."""
         pair = self._pairs.get(node)
         if pair is not None:
             pair.clock_s = max(pair.clock_s, now_s)
 
     def count_anew(self, now_s: float) -> None:
-        """This node was not listening: nobody's silence so far counts."""
+        """Restart the silence timers of all peers, because this node was stalled or asleep."""
         for pair in self._pairs.values():
             pair.clock_s = max(pair.clock_s, now_s)
 
     def keep_only(self, nodes: dict[NodeId, None], now_s: float) -> None:
-        """Forget pairs that nobody wants any more."""
+        """Stop tracking peers that are not in `nodes` and have not requested heartbeats recently."""
         for node in [node for node in self._pairs if node not in nodes]:
             if self._pairs[node].wanted_until_s < now_s:
                 del self._pairs[node]
 
     def askers(self, now_s: float) -> list[NodeId]:
-        """Those who asked for heartbeats a short while ago."""
+        """Return the peers that recently requested heartbeats."""
         return [node for node, pair in self._pairs.items() if pair.wanted_until_s >= now_s]
 
     # Sending.
 
     def beat(self, node: NodeId, ask: bool) -> None:
-        """Send a heartbeat."""
+        """Send `node` a heartbeat datagram, optionally requesting heartbeats in return."""
         self._outbox.send(node, Heartbeat(ask), unbarriered=True, datagram=True)
 
     def probe(self, node: NodeId, pair: Pair, now: Instant) -> None:
-        """Ask whether the node is there."""
+        """Send `node` a probe, which requests an immediate heartbeat."""
         pair.probed_s = now.boot_s
         self._outbox.send(node, Probe(), unbarriered=True, datagram=True)
 
     # Receiving.
 
     def heard(self, node: NodeId, now_s: float) -> None:
-        """Anything arrived from the node."""
+        """Record that a message of any kind arrived from `node`."""
         pair = self._pairs.get(node)
         if pair is not None:
             pair.heard_s = now_s
 
     def received(self, node: NodeId, message: Heartbeat | Probe, now: Instant) -> None:
-        """A heartbeat or probe arrived; a probe is answered at once."""
+        """Record a heartbeat or a probe, and respond to a probe at once."""
         asks = isinstance(message, Probe) or message.ask
         pair = self._pairs.get(node)
         if pair is None:
@@ -514,7 +544,10 @@ class Pairs:
 
 @dataclass(slots=True)
 class Pair:
-    """One peer. `clock_s` is where its silence is counted from when nothing was heard since."""
+    """The heartbeat state of one peer.
+
+    Silence is measured from the later of `baseline_s` and the last contact.
+    """
 
     clock_s: float
     heard_s: float = NEVER
@@ -522,48 +555,52 @@ class Pair:
     probed_s: float = -1.0
 
     def silence_s(self, now_s: float) -> float:
-        """For how long it has been silent, not counting what this node itself missed."""
+        """Return how many seconds the peer has been silent, excluding time in which this node was stalled."""
         return now_s - max(self.heard_s, self.clock_s)
 
     @property
     def waits(self) -> bool:
-        """Whether its silence counts at all."""
+        """Whether a message from the peer is expected, so that its silence matters."""
         return True
 
     def unheard_s(self, now_s: float, here: bool) -> float:
-        """For how long nothing was heard that it could have said; `here`: it counts as present."""
+        """Return the seconds since the peer's last message, or since `baseline_s` if it has sent none."""
         return max(0.0, now_s - (self.heard_s if self.heard_s > NEVER else self.clock_s))
 
 
 @dataclass(slots=True)
 class AskedPair(Pair):
-    """One peer where there are no heartbeats: only a question without an answer (since `asked_s`) is silence."""
+    """The state of one peer when heartbeats are disabled. Only an unanswered probe counts as silence."""
 
     asked_s: float = NEVER
 
     def silence_s(self, now_s: float) -> float:
-        """For how long a question to it is unanswered."""
+        """Return how many seconds a probe has been unanswered, or 0 if none is pending."""
         return now_s - max(self.asked_s, self.clock_s) if self.waits else 0.0
 
     @property
     def waits(self) -> bool:
-        """Whether a question is unanswered."""
+        """Whether a probe is unanswered."""
         return self.heard_s < self.asked_s
 
     def unheard_s(self, now_s: float, here: bool) -> float:
+        """Return the age in seconds of the pending probe, or for an offline peer that of its last message."""
         # The zero-argument `super` does not work in a dataclass with slots.
         return self.silence_s(now_s) if here else Pair.unheard_s(self, now_s, here)
 
 
 class Rings:
-    """Who watches whom: K rings over the present nodes, each ordered by a hash of the ids.
+    """Assigns watchers to nodes, using K rings of the online nodes that are each ordered by a hash of the
+    ids.
 
-    On every ring a node is watched by the next one that carries a group agent (if nobody else carries one, by the next one),
-    so cost per node does not grow with the group and everybody who knows the same nodes computes the same. The overlay is
-    that of Rapid (Suresh et al., ATC 2018); its links form an expander, over which news floods in a few hops.
+    On each ring, a node is watched by the next node that runs a group agent, or by the next node if no other
+    runs one. The cost per node is thus constant, and nodes with the same view compute the same assignment.
+    The links form an expander graph, over which gossip spreads in a few hops.
 
-    Immutable; made anew when the set of nodes changes, out of the rings before. Who watches whom is looked up when somebody
-    asks: in a large group one change must not cost every node a look at all.
+    An instance is immutable and is built incrementally from the previous one. Watchers are computed on
+    demand, so that one change in a large group does not cost every node a full scan.
+
+    Source: Rapid (Suresh et al., ATC 2018).
     """
 
     def __init__(
@@ -574,7 +611,14 @@ class Rings:
         places: Places,
         before: Rings | None = None,
     ) -> None:
-        """`watching` are those of `present` that carry a group agent; `watchers` is the number of rings, K. All are sorted."""
+        """Build the rings.
+
+        Args:
+            present: The online nodes, sorted.
+            watching: The online nodes that run a group agent, sorted.
+            watchers: The number of rings, K.
+            before: The previous rings, whose order is reused.
+        """
         self._present = tuple(present)
         self._watching = tuple(watching)
         self._watchers = watchers
@@ -590,7 +634,7 @@ class Rings:
         self._by_subject: dict[NodeId, tuple[NodeId, ...]] = {}
 
     def watchers_of(self, subject: NodeId) -> tuple[NodeId, ...]:
-        """Those who watch it: at most K, all different."""
+        """Return the distinct nodes that monitor `subject`, at most one per ring. Empty if it is offline."""
         chosen = self._by_subject.get(subject)
         if chosen is None:
             at = bisect_left(self._present, subject)
@@ -602,14 +646,15 @@ class Rings:
         return chosen
 
     def watched_by(self, watcher: NodeId) -> tuple[NodeId, ...]:
-        """Those whom it watches, sorted."""
+        """Return the nodes that `watcher` monitors, sorted."""
         reach = self._watchers + 1
         if len(self._watching) <= reach + 1:
             near = dict.fromkeys(self._present)
         elif watcher in self._watching:
             near = {}
             for number, place in enumerate(self._places.of(watcher)):
-                # Nobody farther back passes over so many others: each chooses the next, but for those it has already.
+                # Each subject picks the next eligible node that it has not picked yet, so none farther back
+                # reaches this one.
                 eligible, subjects = self._eligible[number], self._subjects[number]
                 end = bisect_left(eligible, (place, watcher))
                 begin = bisect_left(subjects, eligible[end - reach])
@@ -621,7 +666,7 @@ class Rings:
         return tuple(sorted(node for node in near if watcher in self.watchers_of(node)))
 
     def _order(self, nodes: tuple[NodeId, ...], before: tuple[tuple[NodeId, ...], list[Ring]]) -> list[Ring]:
-        """The nodes in the order of each ring; those that were there before are not sorted again."""
+        """Return `nodes` in the order of each ring, updating the previous rings if few nodes changed."""
         old, rings = before
         now, then = dict.fromkeys(nodes), dict.fromkeys(old)
         come = [node for node in nodes if node not in then]
@@ -645,14 +690,14 @@ class Rings:
 
 
 class Places:
-    """Where each node stands on the rings; remembered, since hashing is most of the work."""
+    """A cache of each node's hash positions on the monitoring rings, since hashing is most of the work."""
 
     def __init__(self, rings: int) -> None:
         self._rings = rings
         self._known: dict[NodeId, tuple[bytes, ...]] = {}
 
     def of(self, node: NodeId) -> tuple[bytes, ...]:
-        """The node's place on each ring."""
+        """Return the node's hash position on each ring."""
         places = self._known.get(node)
         if places is None:
             places = tuple(digest(bytes([ring]) + node)[:PLACE_BYTES] for ring in range(self._rings))
@@ -663,7 +708,7 @@ class Places:
 def _choose(
     subject: NodeId, places: tuple[bytes, ...], rings: Sequence[Sequence[tuple[bytes, NodeId]]]
 ) -> tuple[NodeId, ...]:
-    """The next eligible node on each ring that was not chosen on another one."""
+    """Return the next eligible node on each ring, skipping nodes that were chosen on an earlier ring."""
     chosen: dict[NodeId, None] = {}
     for place, ring in zip(places, rings, strict=True):
         begin = bisect_right(ring, (place, subject))
@@ -676,13 +721,12 @@ def _choose(
 
 
 class Links:
-    """Links and addresses: which links are up, whom this node dials, and where members' nodes may be found.
+    """Tracks open links, decides which nodes to dial, and persists the last known addresses of each node.
 
-    Absent members are not forgotten: the present nodes dial each of them about once per `dial_interval_s` in all, backing off
-    to `dial_interval_max_s`, at every known address; without this, healed partitions would never merge. At the start all are
-    dialled at once. Links to ring neighbours and partners are kept, and dialled again when they are gone. After a sleep no
-    link is trusted: the others have closed theirs long ago, and nobody tells. The last known addresses of each node stay on
-    the disk.
+    Together, the online nodes dial each offline node at all known addresses about once per `dial_interval_s`,
+    backing off to `dial_interval_max_s`. Without that, healed partitions would never merge. At startup, all
+    nodes are dialed at once. Links to ring neighbors and partners are kept open and redialed. After a system
+    sleep, all links are reopened, because the peers have closed them unnoticed.
     """
 
     def __init__(
@@ -693,7 +737,7 @@ class Links:
         own: NodeId,
         cells: Mapping[str, bytes],
     ) -> None:
-        """`cells` as found on the disk."""
+        """Restore the known addresses from `local_entries`, as read from disk."""
         self._config = config
         self._outbox = outbox
         self._rng = rng
@@ -714,25 +758,25 @@ class Links:
     # Links.
 
     def opened(self, peer: NodeId, addresses: Sequence[str]) -> None:
-        """A link is up, not accepted yet."""
+        """Record a new link that has not passed the handshake yet."""
         self._links[peer] = False
         self._accepted = None
         self._observed[peer] = tuple(addresses[: self._config.addresses_max])
 
     def accept(self, peer: NodeId) -> None:
-        """The peer on this link is a member's node."""
+        """Mark a link as authenticated, and store the addresses at which the peer was observed."""
         self._links[peer] = True
         self._accepted = None
         self._missing_s.pop(peer, None)
         self._targets.pop(peer, None)
-        # What was seen comes after what the peer says of itself: behind a router it may not work again.
+        # Observed addresses rank after announced ones, because behind NAT they may not work again.
         known = self._addresses.get(peer, ())
         observed = [address for address in self._observed.pop(peer, ()) if address not in known]
         first = self._config.addresses_max // 2
         self._note(peer, (*known[:first], *observed[:first], *known[first:]))
 
     def closed(self, peer: NodeId, now: Instant) -> None:
-        """The link is gone."""
+        """Forget a closed link, and redial the peer if `reopen_all` closed it."""
         self._links.pop(peer, None)
         self._observed.pop(peer, None)
         self._accepted = None
@@ -741,7 +785,7 @@ class Links:
             self.dial_all([peer], now)
 
     def reopen_all(self) -> None:
-        """After a sleep links are dead or as good as dead: close each, and dial its peer again once it is closed."""
+        """Close all links, and redial each peer once its link is closed. Used after a system sleep."""
         self._dialled_s.clear()
         self._missing_s.clear()
         self._reopened = dict.fromkeys(self._links)
@@ -749,23 +793,27 @@ class Links:
             self._outbox.put(CloseLink(peer, "this computer slept"))
 
     def accepted(self, peer: NodeId) -> bool:
+        """Return whether there is a link to `peer` that passed the handshake."""
         return self._links.get(peer, False)
 
     def all_accepted(self) -> tuple[NodeId, ...]:
-        """Sorted."""
+        """Return the peers whose links passed the handshake, sorted."""
         if self._accepted is None:
             self._accepted = tuple(sorted(peer for peer, accepted in self._links.items() if accepted))
         return self._accepted
 
     def keep(self, nodes: Iterable[NodeId]) -> None:
-        """These links must stay open."""
+        """Set the nodes whose links the transport must keep open."""
         kept = tuple(sorted(dict.fromkeys(nodes)))
         if kept != self._kept:
             self._kept = kept
             self._outbox.put(KeepLinks(kept))
 
     def want(self, nodes: Iterable[NodeId], now: Instant) -> None:
-        """Dial those of the nodes to which there is no link; the node with the lower id first."""
+        """Dial those of `nodes` to which there is no link.
+
+        Of two nodes, the one with the lower id dials first.
+        """
         for node in nodes:
             if node in self._links or node == self._own:
                 continue
@@ -778,11 +826,11 @@ class Links:
     # Addresses.
 
     def addresses(self, node: NodeId) -> tuple[str, ...]:
-        """Where the node may be found; empty when nothing is known."""
+        """Return the known addresses of `node`, best first. Empty if none is known."""
         return self._addresses.get(node, ())
 
     def announced(self, node: NodeId, addresses: Sequence[str]) -> None:
-        """The node says where it can be reached: that comes first, before what was seen earlier."""
+        """Store addresses that a node announced, ranking them before those already known."""
         if addresses:
             known = [address for address in self._addresses.get(node, ()) if address not in addresses]
             self._note(node, (*addresses, *known))
@@ -808,7 +856,7 @@ class Links:
             self._addresses[NodeId(node)] = addresses[: self._config.addresses_max]
 
     def keep_only(self, members: dict[NodeId, None]) -> None:
-        """Forget the addresses of all others."""
+        """Forget the addresses and the dial state of nodes that are not in `members`."""
         for node in [node for node in self._addresses if node not in members]:
             del self._addresses[node]
             self._outbox.persist(DropCell(ADDRESSES_CELL_PREFIX + node.hex()))
@@ -816,17 +864,23 @@ class Links:
             for node in [node for node in known if node not in members]:
                 del known[node]
 
-    # The absent.
+    # Offline nodes.
 
     def dial_all(self, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Dial everybody at once: this node just started, or woke up."""
+        """Immediately dial those of `nodes` that have known addresses and no link, as after a start or a
+        sleep.
+        """
         for node in nodes:
             if node not in self._links and self._addresses.get(node):
                 self._outbox.put(NoteAddresses(node, self._addresses[node]))
                 self._dial(node, now)
 
     def seek(self, absent: Sequence[NodeId], seekers: int, now: Instant) -> None:
-        """Dial those of the absent whose turn has come; `seekers` nodes share this work."""
+        """Dial the offline nodes whose backoff has elapsed.
+
+        Args:
+            dialer_count: How many online nodes share this work. The intervals are multiplied by it.
+        """
         wanted = dict.fromkeys(absent)
         for node in [node for node in self._targets if node not in wanted]:
             del self._targets[node]
@@ -853,14 +907,17 @@ class Links:
 
 @dataclass(slots=True)
 class _Target:
-    """When an absent node is dialled again by this node."""
+    """The backoff state for redialing one offline node."""
 
     interval_s: float
     next_s: float
 
 
 class Knock(Message, frozen=True, tag="kn"):
-    """`guest` does not get through to `node`: dial it, or pass this on, over `hops` further nodes at most."""
+    """Asks `node` to dial `caller`, which cannot reach it.
+
+    Others forward the request at most `hops` extra times.
+    """
 
     node: Node
     guest: Node
@@ -868,12 +925,15 @@ class Knock(Message, frozen=True, tag="kn"):
 
 
 class Introductions:
-    """Two computers behind routers meet when both dial, so whoever both know asks the other to dial too.
+    """Coordinates NAT hole punching, in which two nodes behind routers dial each other at the same time.
 
-    A router lets in only packets from where packets went before. A node whose dial does not get through at once asks nodes
-    that are linked with the other one, its watchers if possible, to pass a `Knock` on; the other dials back, and each dial
-    opens the router for the other. The one who introduces carries nothing else. Neighbours on the rings dial each other
-    anyway; this is for everybody else, and makes neighbours faster. Dials at most once per guest and interval, whoever asks.
+    A NAT admits packets only from addresses that it has sent packets to. If a dial does not succeed at once,
+    the caller sends a `DialBackRequest` through peers that are linked to the target, preferably its watchers.
+    The target dials back, and each dial opens the NAT for the other. The intermediary relays no other
+    traffic.
+
+    Ring neighbors dial each other anyway, so for them this only saves time. A node dials each caller at most
+    once per interval.
     """
 
     def __init__(
@@ -895,15 +955,17 @@ class Introductions:
 
     @hears(DialSlow)
     def dial_slow(self, node: NodeId, now: Instant) -> None:
-        """This node dials `node` and has not got through at once."""
+        """Ask `node`, through other peers, to dial this node, because the direct dial has not
+        succeeded yet.
+        """
         if self._membership.node(node) is not None and not self._again(node, self._own, now):
             self._ask(self._friends_of(node), Knock(node, self._own, HOPS))
 
     @hears(Knock)
     def knocked(self, peer: NodeId, message: Knock, now: Instant) -> None:
-        """An accepted peer does not get through to somebody, or passes that on."""
+        """Dial the caller if this node is the target, and otherwise forward the request toward the target."""
         node, guest = message.node, message.guest
-        # Only the guest itself sends the knock with all hops; who passes it on has used one up.
+        # Only the caller itself may send the full hop count, since forwarding uses up a hop.
         honest = guest == peer or message.hops < HOPS
         known = self._membership.node(node) is not None and self._membership.node(guest) is not None
         if not (honest and known) or guest in (self._own, node) or self._again(node, guest, now):
@@ -918,11 +980,11 @@ class Introductions:
             self._ask([one for one in self._watchers(node) if one != guest], Knock(node, guest, 0))
 
     def _friends_of(self, node: NodeId) -> list[NodeId]:
-        """The accepted peers that are likely to be linked with `node`, those who watch it first."""
+        """Return the accepted peers that may be linked to `node`, its watchers first."""
         return list(dict.fromkeys([*self._watchers(node), *self._links.peers()]))
 
     def _watchers(self, node: NodeId) -> list[NodeId]:
-        """The accepted peers among those who watch `node`."""
+        """Return the watchers of `node` that are accepted peers."""
         peers = dict.fromkeys(self._links.peers())
         return [one for one in self._presence.watchers_of(node) if one in peers]
 
@@ -931,7 +993,7 @@ class Introductions:
             self._outbox.send(friend, knock, unbarriered=True)
 
     def _again(self, node: NodeId, guest: NodeId, now: Instant) -> bool:
-        """Whether the same was asked a moment ago, or too much was. Remembers what is new."""
+        """Return whether this request repeats a recent one or exceeds the limit. Otherwise record it."""
         since_s = now.boot_s - self._config.introduction_interval_s
         self._lately = {pair: at_s for pair, at_s in self._lately.items() if at_s > since_s}
         if (node, guest) in self._lately or len(self._lately) >= self._config.introductions_remembered_max:
@@ -941,14 +1003,14 @@ class Introductions:
 
 
 class AddressBook(Protocol):
-    """What introductions ask of presence."""
+    """The part of the presence interface that `HolePunchCoordinator` needs."""
 
     def addresses(self, node: NodeId) -> tuple[str, ...]: ...
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]: ...
 
 
 class Accepted(Protocol):
-    """What introductions ask of admission."""
+    """The part of the admission interface that `HolePunchCoordinator` needs."""
 
     def accepted(self, peer: NodeId) -> bool: ...
     def peers(self) -> tuple[NodeId, ...]: ...

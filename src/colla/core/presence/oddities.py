@@ -1,6 +1,6 @@
-"""What only the others can tell a computer: that its clock is wrong, and that its key runs elsewhere too.
+"""Detects two faults that a node can only notice through others: a wrong clock, and a duplicated node key.
 
-Both are told to people and decide nothing. Invariant: what is kept is bounded per node of the group.
+Both only produce warnings and affect no decision. The stored state is bounded per node of the group.
 """
 
 from __future__ import annotations
@@ -29,30 +29,41 @@ _Ms = Annotated[int, Meta(ge=-(2**62), le=2**62)]
 
 
 class ClockQuery(Message, frozen=True, tag="clock?"):
-    """What time is it there? Asked at this moment of my boot clock."""
+    """Asks a peer for its wall clock time.
+
+    `sent_ms` is the sender's boot clock, for measuring the round trip.
+    """
 
     asked_ms: _Ms
 
 
 class ClockAnswer(Message, frozen=True, tag="clock!"):
-    """Unix time here, for that question."""
+    """The response to a `ClockQuery`: the responder's Unix time in milliseconds, and the query's
+    `sent_ms`.
+    """
 
     asked_ms: _Ms
     wall_ms: _Ms
 
 
 class Clocks:
-    """Compares this computer's clock with those of its neighbours. An answer that took long says nothing."""
+    """Compares this node's wall clock with those of its ring neighbors, ignoring slow responses."""
 
     def __init__(self, setting: Setting) -> None:
         self._setting = setting
         self._config = setting.config.presence
         self._read: dict[NodeId, Instant] = {}
-        """This node's boot clock and the neighbour's wall clock at one moment: setting the clock here does not spoil it."""
+        """Pairs of this node's boot clock and a neighbor's wall clock.
+
+        They stay valid if the local wall clock is set.
+        """
         self._told: dict[NodeId, str] = {}
 
     def wrong(self, now: Instant) -> dict[NodeId, str]:
-        """Whose clocks are wrong, and how: this computer's own if it differs from most, and more than one."""
+        """Return a warning for each node whose clock is wrong.
+
+        If more than one neighbor and more than half of them differ, only this node is reported.
+        """
         apart = {node: ahead_s for node in self._read if (ahead_s := self._ahead_s(node, now))}
         if len(apart) > max(1, len(self._read) / 2):
             ahead_s = sorted(apart.values())[len(apart) // 2]
@@ -64,12 +75,12 @@ class Clocks:
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> None:
-        """Not every system's boot clock counts all of a sleep."""
+        """Discard all samples, because some systems' boot clocks do not count all of a sleep."""
         self._read.clear()
 
     @hears(RoundBegan)
     def compare(self, now: Instant) -> None:
-        """Tell what the last answers showed; ask those who were not asked lately, or differ."""
+        """Warn about newly skewed clocks, and query the neighbors whose samples are old or skewed."""
         setting = self._setting
         near = [node for node in setting.others() if setting.presence.is_near(node)]
         self._read = {node: self._read[node] for node in near if node in self._read}
@@ -84,16 +95,20 @@ class Clocks:
 
     @hears(ClockQuery)
     def asked(self, peer: NodeId, query: ClockQuery, now: Instant) -> None:
+        """Respond with this node's wall clock time."""
         self._setting.outbox.send(peer, ClockAnswer(query.asked_ms, now.wall_ms), unbarriered=True)
 
     @hears(ClockAnswer)
     def answered(self, peer: NodeId, answer: ClockAnswer, now: Instant) -> None:
+        """Store a neighbor's clock sample if the round trip was short enough."""
         prompt = 0 <= now.boot_s - answer.asked_ms / 1000 <= self._config.clock_wrong_s / 10
         if prompt and self._setting.presence.is_near(peer):
             self._read[peer] = Instant(now.boot_s, answer.wall_ms / 1000)
 
     def _ahead_s(self, node: NodeId, now: Instant) -> float:
-        """By how much its clock is ahead of this one; 0 where that does not matter."""
+        """Return by how many seconds the node's clock is ahead of this one, or 0 if it is within the
+        tolerance.
+        """
         read = self._read[node]
         ahead_s = read.wall_s + (now.boot_s - read.boot_s) - now.wall_s
         return ahead_s if abs(ahead_s) > self._config.clock_wrong_s else 0.0
@@ -106,7 +121,9 @@ def _apart_text(ahead_s: float) -> str:
 
 
 class _Lives(msgspec.Struct):
-    """When the last lives of a node began, the newest last; how often an earlier one spoke again, and when last."""
+    """The start times of a node's recent runs, newest last, and how often and when an earlier run
+    reappeared.
+    """
 
     began_ms: list[int] = []
     returns: int = 0
@@ -114,7 +131,11 @@ class _Lives(msgspec.Struct):
 
 
 class Twins:
-    """Two processes with one key outbid each other's announcements for ever; a life that ended is outbid once and for all."""
+    """Detects two processes that run with the same node key.
+
+    Such processes keep superseding each other's announcements, whereas a run that has ended is superseded
+    only once.
+    """
 
     def __init__(self, config: PresenceConfig, outbox: Outbox, membership: MembershipView) -> None:
         self._config = config
@@ -123,7 +144,7 @@ class Twins:
         self._lives: dict[NodeId, _Lives] = {}
 
     def twice(self, now: Instant) -> list[str]:
-        """A sentence for each key that ran twice lately."""
+        """Return a warning for each node whose key was recently used by two processes at once."""
         since_s = now.boot_s - self._config.twin_quiet_s
         return [
             self._text(node)
@@ -132,7 +153,10 @@ class Twins:
         ]
 
     def announced(self, node: NodeId, began_ms: int, now: Instant) -> None:
-        """The life that began then signed the node's newest announcement."""
+        """Record that the run that started at `started_ms` signed the node's latest announcement.
+
+        The user is warned if earlier runs keep reappearing.
+        """
         lives = self._lives.setdefault(node, _Lives())
         if began_ms in lives.began_ms[:-1]:
             lately = now.boot_s - lives.returned_s < self._config.twin_quiet_s

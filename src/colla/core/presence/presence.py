@@ -1,13 +1,14 @@
-"""Who is here: the one writer of `PresenceView`, on every node.
+"""Decides which nodes are online. `Presence` runs on every node and is the only writer of `PresenceView`.
 
-Owns: this node's announcement, the table, and what follows from claims about nodes. Every node heartbeats to its
-watchers and partners; the watchers judge silence together (`Neighbours`); news floods (`Gossip`) and is repaired by
-sessions (`Exchange`). A suspicion that is not refuted within `refutation_s` becomes an absence.
+The protocol combines SWIM's suspicion and refutation with Rapid's multi-observer monitoring. Each node sends
+heartbeats to its watchers and partners, and the watchers agree on its silence (`FailureDetector`). Updates
+spread by gossip (`PresenceGossip`) and are repaired by anti-entropy (`PresenceAntiEntropy`). A suspicion that
+is not refuted within `refutation_s` becomes an absence.
 
-An absence that this node learns without having seen the suspicion is taken for a suspicion first, so that a node which
-was cut off, and believes everybody absent, frightens nobody when it returns. A node of which something worse than
-presence is said announces itself anew with a higher revision: only its own signature refutes. A node whose own loop was
-late counts itself out: it was not listening.
+A reported absence whose suspicion this node has not seen is first treated as a suspicion. A returning node
+that was partitioned, and considers all others absent, thus causes no failovers. Only a node's own signature
+refutes a claim: it announces itself again with a higher revision. A node whose event loop stalled discards
+its own observations.
 """
 
 from __future__ import annotations
@@ -78,7 +79,11 @@ TELL_AT_MOST_EVERY_S = 1.0
 
 
 class Presence:
-    """Implements `views.PresenceView` and `setting.Partners`. Calls return what was concluded."""
+    """Tracks which nodes are online, and announces this node to the group.
+
+    It implements `views.PresenceView` and the `HeartbeatPartners` protocol. Handlers return the resulting
+    `PresenceChanged` events.
+    """
 
     def __init__(
         self,
@@ -93,7 +98,12 @@ class Presence:
         version: str,
         rhythm: Rhythm,
     ) -> None:
-        """`spread(message, recipients)` sends to each recipient, unbarriered. `cells` as found on the disk."""
+        """Create the subsystem.
+
+        Args:
+            multicast: Sends a message to the given recipients without waiting for pending disk writes.
+            local_entries: The node's local entries, as read from disk.
+        """
         self._identity = identity
         self._config = config
         self._rng = rng
@@ -102,7 +112,7 @@ class Presence:
         self._own = own
         self._version = version
         self._at = (outbox.start_number, -1)
-        """Start number and revision of what this node said of itself last."""
+        """The start number and revision of this node's latest announcement."""
         self._addresses: tuple[str, ...] = ()
         self._reachable = False
         self._table = Table(config, membership.role_of)
@@ -125,7 +135,7 @@ class Presence:
         self._tick_serial = 0
         self._stopping = False
         self.rejected = 0
-        """Announcements and goodbyes that were malformed or forged, since the start."""
+        """The number of malformed or forged announcements and goodbyes received since the start."""
 
     # The view.
 
@@ -142,7 +152,10 @@ class Presence:
         return self._table.here(node)
 
     def heard_age_s(self, node: NodeId, now_s: float) -> float | None:
-        """Seconds since anything was heard from it; since it became a partner when nothing was; else None."""
+        """Return the seconds since the last message from `node`, or None if this node does not monitor it.
+
+        If it has sent nothing yet, the time counts from when monitoring began.
+        """
         pair = self._pairs.get(node)
         if pair is None or not self._neighbours.minds(node):
             return None
@@ -158,24 +171,28 @@ class Presence:
         return now_s - self._late_s < self._config.silence_s
 
     def absent(self) -> tuple[NodeId, ...]:
-        """The members' nodes that are not here, sorted."""
+        """Return the group's nodes that are offline, sorted."""
         return self._table.away(self._membership.nodes())
 
     def is_near(self, node: NodeId) -> bool:
-        """Whether it watches this node, or is watched by it: so many hold a session with it when it comes, not all."""
+        """Return whether `node` is a ring neighbor.
+
+        Only neighbors synchronize records with a node that returns.
+        """
         return self._neighbours.is_near(node)
 
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]:
+        """Return the nodes that monitor `node`."""
         return self._neighbours.watchers_of(node)
 
     def addresses(self, node: NodeId) -> tuple[str, ...]:
-        """Where a node was or says it is reachable."""
+        """Return the announced and observed network addresses of `node`."""
         return self._addresses if node == self._identity.node else self._links.addresses(node)
 
-    # What happens.
+    # Event handlers.
 
     def start(self, now: Instant) -> list[PresenceChanged]:
-        """The node starts: announce it, and dial all peers at once."""
+        """Announce this node, dial all known peers, and schedule the first heartbeat."""
         self._started_s, self._began_ms = now.boot_s, now.wall_ms
         self._announce(now)
         self._links.dial_all([node.id for node in self._membership.nodes()], now)
@@ -188,7 +205,9 @@ class Presence:
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> list[PresenceChanged]:
-        """The computer slept: nobody's silence counts, others may believe this node gone, links are dead."""
+        """Recover from a system sleep: restart the silence timers and, unless the sleep was short, reopen all
+        links.
+        """
         self._count_out(now)
         if gap_s > self._config.late_after_s:
             self._links.reopen_all()
@@ -197,12 +216,16 @@ class Presence:
 
     @hears(LinkOpened)
     def link_opened(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
+        """Record a new link and the addresses at which the peer was observed."""
         self._links.opened(peer, addresses)
         return self._finish(now)
 
     @hears(PeerAccepted)
     def peer_accepted(self, peer: NodeId, start: int, now: Instant) -> list[PresenceChanged]:
-        """The peer may speak: tell it of this node, and compare tables. May come again on the same link."""
+        """Send this node's announcement to an accepted peer and compare tables.
+
+        May recur on the same link.
+        """
         self._links.accept(peer)
         self.echoes.forget(peer)
         self._outbox.send(peer, News((), (self._own_row().signed,)), unbarriered=True)
@@ -213,7 +236,10 @@ class Presence:
 
     @hears(LinkClosed)
     def link_closed(self, peer: NodeId, reason: str, now: Instant) -> list[PresenceChanged]:
-        """A hint only: dial again at once if the link is needed."""
+        """Forget the link and redial if it is needed.
+
+        A closed link does not mean that the peer has failed.
+        """
         self._links.closed(peer, now)
         self.echoes.forget(peer)
         self._exchange.end(peer)
@@ -223,20 +249,25 @@ class Presence:
 
     @hears(PeerFound)
     def peer_found(self, peer: NodeId, addresses: Sequence[str], now: Instant) -> list[PresenceChanged]:
-        """Somebody names addresses of a member's node (LAN discovery, a ticket, the owner): try them."""
+        """Store and dial addresses of a member's node that LAN discovery, a join token or the user
+        supplied.
+        """
         if self._membership.node(peer) is not None:
             self._links.announced(peer, addresses)
             self._links.dial_all([peer], now)
         return self._finish(now)
 
     def heard(self, peer: NodeId, proof: Proof, now: Instant) -> None:
-        """A frame arrived from the peer, whatever it says."""
+        """Record contact with `peer` and its nonce echo. Called for every incoming frame."""
         self.echoes.heard(peer, proof, now)
         self._pairs.heard(peer, now.boot_s)
 
     @hears(*PRESENCE_MESSAGES)
     def message(self, peer: NodeId, message: Message, now: Instant) -> list[PresenceChanged]:
-        """An accepted peer says something about presence. Of `News`, which others may carry, `peer` is only the claimed origin."""
+        """Handle a presence message from an accepted peer.
+
+        A `PresenceUpdate` may have been forwarded, so for it `peer` is only the claimed origin.
+        """
         match message:
             case Heartbeat() | Probe():
                 self._pairs.received(peer, message, now)
@@ -259,7 +290,7 @@ class Presence:
             case TableIndex():
                 self._exchange.index(peer, message, now)
             case TableRows():
-                # What is news to a node that just started is old to everybody else.
+                # What is new to a node that just started is already known to the others.
                 passes_on = now.boot_s - self._started_s > self._config.fresh_s
                 for row in message.rows:
                     self._learn(peer, row.announcement, now, passes_on)
@@ -271,7 +302,7 @@ class Presence:
 
     @hears(*PRESENCE_TIMERS)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> list[PresenceChanged]:
-        """A timer is due, `late_s` later than asked for."""
+        """Handle a presence timer that fired `late_s` seconds late. A long delay counts as a local stall."""
         if late_s > self._config.loop_late_s:
             self._count_out(now)
         match timer:
@@ -287,7 +318,7 @@ class Presence:
 
     @hears(ContributionChanged)
     def contribution_changed(self, now: Instant) -> list[PresenceChanged]:
-        """The owner decided anew: say so."""
+        """Announce this node again with its new contribution."""
         self._announce(now)
         return self._finish(now)
 
@@ -295,7 +326,7 @@ class Presence:
     def addresses_changed(
         self, addresses: Sequence[str], reachable: bool, now: Instant
     ) -> list[PresenceChanged]:
-        """This node can be reached elsewhere: say so."""
+        """Announce this node again with its new addresses."""
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
         self._announce(now)
@@ -303,7 +334,9 @@ class Presence:
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Forget who belongs no more; ask for those of whom nothing is known yet. Roles decide what computers may carry."""
+        """Drop removed nodes, apply the new roles to the nodes' agents, and request the rows of unknown
+        nodes.
+        """
         members = dict.fromkeys([node.id for node in self._membership.nodes()])
         members[self._identity.node] = None
         for node in self._table.keep_only(members):
@@ -319,7 +352,7 @@ class Presence:
         return self._finish(now)
 
     def stopping(self, now: Instant) -> list[PresenceChanged]:
-        """Say goodbye to all."""
+        """Gossip a signed goodbye, so that peers mark this node as left without a timeout."""
         self._stopping = True
         row = self._own_row()
         node = self._identity.node
@@ -329,21 +362,21 @@ class Presence:
         return self._finish(now)
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Keep a heartbeat pair with each of these nodes, as long as some purpose names them."""
+        """Set the nodes to exchange heartbeats with for `purpose`, replacing the previous ones."""
         self._neighbours.set_partners(purpose, nodes, now)
         self._finish(now)
 
     @hears(Reconnect)
     def reconnect(self, request_id: int, request: Reconnect, now: Instant) -> None:
-        """Dial the node there, or everybody who is not here."""
+        """Dial the requested node at the given address, or all offline nodes if the request names none."""
         for node in [request.node] if request.node else self.absent():
             self._outbox.put(Dial(self._outbox.new_id(), node, (request.address,)))
         self._outbox.put(Answer(request_id, Reconnected(request.address)))
 
-    # What nodes say of themselves and of each other.
+    # Announcements and claims.
 
     def _announce(self, now: Instant) -> None:
-        """Announce this node anew, with the next revision."""
+        """Sign and gossip a new announcement of this node with the next revision."""
         if self._stopping:
             return
         self._at = (self._at[0], self._at[1] + 1)
@@ -367,12 +400,14 @@ class Presence:
         self._changes.append(PresenceChange(self._identity.node, PresencePhase.PRESENT))
 
     def _refute(self, version: tuple[int, int], now: Instant) -> None:
-        """Something else is said of this node, or it said it in a life that it forgot: announce a version above."""
+        """Announce a version above `version`, to refute a claim or an announcement from a run whose state was
+        lost.
+        """
         self._at = max(version, self._at)
         self._announce(now)
 
     def _learn(self, peer: NodeId, signed: SignedAnnouncement, now: Instant, passes_on: bool) -> None:
-        """Take in an announcement if it is newer than what is known, and genuine."""
+        """Apply a received announcement if it is newer than the known one and its signature is valid."""
         try:
             announcement = read_announcement(signed, self._config.addresses_max)
         except ValueError:
@@ -388,7 +423,8 @@ class Presence:
             return
         if row is not None and version <= row.version:
             if node == peer and other:
-                # It counts again from where it was in a life that it forgot: show it what it said then.
+                # The peer lost its state and reuses a version. Send it the old announcement so that it picks
+                # a higher one.
                 self._outbox.send(peer, News((), (row.signed,)), unbarriered=True)
             elif node == peer and not row.here:
                 self._tell(peer, now)
@@ -400,7 +436,7 @@ class Presence:
             return
         self.twins.announced(node, announcement.began_ms, now)
         appeared = row is None or not row.here or announcement.start > row.version[0]
-        # A start that could not be written down has the number of the next one.
+        # A run that could not persist its start number shares that number with the next run.
         appeared |= row is not None and row.entry.announcement.disk_full != announcement.disk_full
         row = self._table.announce(announcement, signed, now.boot_s)
         self._links.announced(node, announcement.addresses)
@@ -413,7 +449,7 @@ class Presence:
     def _hear(
         self, peer: NodeId, claim: PresenceClaim, now: Instant, first_hand: bool, passes_on: bool
     ) -> None:
-        """Take in what is said of a node, unless it is refuted already."""
+        """Apply a claim about a node's phase, unless a newer announcement refutes it."""
         if claim.rank == 0:
             return
         if claim.node == self._identity.node:
@@ -422,7 +458,7 @@ class Presence:
             return
         row = self._table.row(claim.node)
         if row is None or claim.version > row.version:
-            # The announcement of that version is not here yet; the peer has it if it exists.
+            # That version's announcement has not arrived yet. If it exists, the peer has it.
             if self._membership.node(claim.node) is not None:
                 self._compare(peer, now)
             return
@@ -446,7 +482,7 @@ class Presence:
         if row.phase is PresencePhase.PRESENT:
             self._suspect(row, now, passes_on)
         elif first_hand:
-            # The suspicion was seen here: whoever suspects waits `refutation_s`, and so does everybody else.
+            # This node saw the suspicion, so it waits the same `refutation_s` as the watchers.
             patience_s = self._config.refutation_s
         self._wait_for_refutation(row, patience_s, STAGE_CONFIRM, now)
 
@@ -458,7 +494,7 @@ class Presence:
         if passes_on:
             self._gossip.pass_on(node, row.claim(), None, now)
         if self._links.accepted(node):
-            # Let the suspect itself know by the shortest way.
+            # Notify the suspect directly, so that it can refute quickly.
             self._outbox.send(node, News((row.claim(),), ()), unbarriered=True)
 
     def _conclude(self, row: Row, phase: PresencePhase, now: Instant, passes_on: bool) -> None:
@@ -482,7 +518,7 @@ class Presence:
             return
         patience_s = self._config.lapse_s if timer.stage == STAGE_LAPSE else self._config.refutation_s
         if now.boot_s - row.suspected_s < patience_s - CLOCK_GRAIN_S:
-            # The suspicion is younger than the timer: this node was late meanwhile, or suspects it again.
+            # The suspicion restarted after the timer was set, because of a local stall or a new suspicion.
             self._wait_for_refutation(row, patience_s, timer.stage, now)
         elif timer.stage == STAGE_LAPSE or self._neighbours.hears(timer.node, now.boot_s):
             self._table.put(timer.node, PresencePhase.PRESENT, now.boot_s)
@@ -491,7 +527,9 @@ class Presence:
             self._conclude(row, PresencePhase.ABSENT, now, passes_on=True)
 
     def _tell(self, peer: NodeId, now: Instant) -> None:
-        """Let a peer that speaks but is not here know what is said of it, or ask it who it is."""
+        """Send an active peer that is marked offline the claim about it, or compare tables if it is
+        unknown.
+        """
         row = self._table.row(peer)
         if row is None:
             self._compare(peer, now)
@@ -499,7 +537,7 @@ class Presence:
             self._outbox.send(peer, News((row.claim(),), ()), unbarriered=True)
 
     def _compare(self, peer: NodeId, now: Instant) -> None:
-        """The peer knows something that this node does not: compare tables, but not at every message."""
+        """Compare tables with a peer that knows more, subject to a rate limit."""
         if self._links.accepted(peer) and self._may_tell(peer, now):
             self._exchange.begin(peer, now)
 
@@ -509,7 +547,7 @@ class Presence:
         self._told_s[peer] = now.boot_s
         return True
 
-    # Time.
+    # Timers.
 
     def _tick(self, now: Instant) -> None:
         if self._beats_now(now) and not self._stopping:
@@ -522,7 +560,7 @@ class Presence:
         self._schedule(now)
 
     def _beats_now(self, now: Instant) -> bool:
-        """Whether a round of heartbeats is due, once per interval or iteration; then the next one is set."""
+        """Return whether heartbeats are due, and if so set the time of the next round."""
         if now.boot_s < self._next_beat_s - CLOCK_GRAIN_S:
             return False
         if self._rhythm.given:
@@ -534,7 +572,9 @@ class Presence:
         return True
 
     def _agreed(self, subject: NodeId, now: Instant) -> None:
-        """The watchers agree that a node is silent: suspect it, or give it up when it did not refute that."""
+        """Suspect a node whose watchers agree that it is silent, or mark it absent if it failed to refute
+        that in time.
+        """
         row = self._table.row(subject)
         if row is None or not row.here:
             return

@@ -1,7 +1,7 @@
-"""What the group remembers: signed records, the same on all nodes in the end.
+"""The group's replicated metadata: signed records that eventually converge on all nodes.
 
-book         all that this node holds, and the only place where it changes
-topic        one topic: its logs, which records are live, how much is kept
-spreading    what is new goes to the others at once
-sessions     two nodes find out what either lacks
+    record_set    all records that this node stores, and the only place where they change
+    topic         one topic: its logs, its live records, and its retention and quotas
+    gossip        pushes new records to the other nodes at once
+    anti_entropy  sessions in which two nodes exchange the records that either one lacks
 """

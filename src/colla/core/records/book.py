@@ -1,14 +1,15 @@
-"""The records that this node holds, and the only place where they change.
+"""The records that this node stores, and the only place where they change.
 
-Owns: every topic's logs, frontiers and own numbers, in memory and (through `Persist`) on the disk.
+The record set is a state-based CRDT built from signed per-author logs. It owns every topic's logs and
+frontiers and this node's own sequence numbers, in memory and, through `Persist`, on disk.
 
 Invariants:
-- What is held is a pure function of the set of records ever received, in whatever order, however often.
-- Nothing unverified is held; nothing is signed under a number that was signed before.
-- Every change of a step leaves in one `Persist`, all or none, ahead of what tells others about it.
-- Nothing is held beyond the quotas of its author.
-- A slot on the disk is the hash of the record in it, so that damage is seen when the node starts: then the frontiers of the
-  topic begin anew and sessions bring back what was lost.
+- The stored set is a pure function of the records ever received, regardless of order and duplicates.
+- Only verified records are stored, and no sequence number is signed twice.
+- All changes of one step are written in one atomic `Persist`, before any message that reports them.
+- No author's records are stored beyond its quotas.
+- A record's key on disk is its hash, so corruption is detected at startup. The topic's frontiers are then
+  reset, and anti-entropy restores the lost records.
 """
 
 from __future__ import annotations
@@ -54,15 +55,18 @@ from colla.model.record import Key, Log, Payload, Record, SignedRecord, sign_rec
 OWN_CELL_PREFIX = "records/own/"
 FRONTIER_CELL_PREFIX = "records/frontier/"
 RESERVED = 64
-"""Of what a member may fill, one part of so many is left for changing what there is already."""
+"""One part in this many of a member's byte quota is reserved for updating existing subjects."""
 TOLD_MAX = 256
-"""Of more matters in quarantine nobody is told any more."""
+"""The most quarantined items that are reported to the user."""
 
 T = TypeVar("T")
 
 
 class RecordBook:
-    """Implements `views.RecordsView`, and answers what sessions ask. Topics must be registered before use."""
+    """Stores, signs, verifies and merges this node's records, and serves the queries of anti-entropy.
+
+    It implements `views.RecordsView`. A topic must be registered before it is used.
+    """
 
     def __init__(
         self, identity: Identity, config: RecordConfig, rng: Random, outbox: Outbox, durable: Durable
@@ -70,7 +74,7 @@ class RecordBook:
         self.identity = identity
         self.quarantine = Quarantine(outbox)
         self.rejections: dict[str, int] = {}
-        """How many records were not taken, by the reason."""
+        """The number of rejected records, by reason."""
         self._config = config
         self._outbox = outbox
         self._durable = durable
@@ -80,14 +84,16 @@ class RecordBook:
         self._writable: dict[str, None] = {}
         self._allowances = Allowances(self._topics, config.unknown_authors_bytes_max)
         self._full: dict[tuple[NodeId, str], None] = {}
-        """Authors of whom no more is taken in a topic: their members fill more than they may."""
+        """(author, topic) pairs for which no more records are accepted, because the member is over
+        its quota.
+        """
         self._excessive: dict[NodeId, None] = {}
-        """Authors of whose excess people were told."""
+        """Authors whose exceeded quota was already reported."""
         self._worn: dict[str, None] = {}
         self._changes: list[RecordChange] = []
-        """Topics whose own log had two branches, and there may be no other."""
+        """The keys that changed since the last call of `take_changes`."""
 
-    # Topics and the start.
+    # Topics and startup.
 
     def register(
         self,
@@ -97,11 +103,12 @@ class RecordBook:
         retention: Retention | None = None,
         quota: Quota = UNBOUNDED,
     ) -> None:
-        """Hold records of `topic`, restoring what the disk has of it. With `retention` it is a stream.
+        """Start storing records of `topic`, and load those that are on disk.
 
-        `validate` raises `ValueError` for a body that breaks the topic's rules; it must be pure and let bodies
-        of unknown kinds pass. A record of the kind `tombstone` replaces all earlier ones of its subject in
-        its log.
+        Args:
+            validate: Raises `ValueError` for an invalid body. It must be pure and accept unknown kinds.
+            tombstone: The record kind that supersedes all earlier records of its subject in the same log.
+            retention: If given, the topic is a stream, of which only each log's newest records are retained.
         """
         if topic in self._topics:
             raise InvariantViolation(f"the topic {topic} is registered twice")
@@ -117,7 +124,7 @@ class RecordBook:
         self._drop_beyond_bounds(held)
 
     def _restore(self, topic: Topic, slot: bytes, signed: SignedRecord) -> bool:
-        """Hold a record of the disk; False when it is damaged."""
+        """Load a record from disk. Return False if it is corrupted."""
         if slot_of(signed) != slot:
             return False
         try:
@@ -131,7 +138,9 @@ class RecordBook:
         return True
 
     def _drop_beyond_bounds(self, topic: Topic) -> None:
-        """Another version of colla may have kept more of a stream, or of an author, than this one does."""
+        """Delete records from disk that exceed this version's retention or quotas, which another version may
+        have allowed.
+        """
         if topic.retention is None and not topic.shed:
             return
         kept = {slot_of(record.signed): None for record in topic.records()}
@@ -141,7 +150,9 @@ class RecordBook:
             self._outbox.persist(*gone)
 
     def _begin_anew(self, topic: str, damaged: list[Write]) -> None:
-        """Records on the disk are damaged, nobody knows which: claim nothing, so that sessions bring them back."""
+        """Drop corrupted records and reset the topic's frontiers, so that anti-entropy fetches whatever was
+        lost.
+        """
         cells = f"{FRONTIER_CELL_PREFIX}{topic}/"
         damaged += [DropCell(name) for name in self._durable.cells if name.startswith(cells)]
         if self._own.current(topic) is not None:
@@ -161,24 +172,35 @@ class RecordBook:
                 held.advance(0, int.from_bytes(value))
 
     def judge_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, records of authors that `known` denies are held within a bound only."""
+        """From now on, limit the total size of the records whose author `known` returns False for."""
         self._allowances.judge_authors(known)
 
     def bound_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
-        """From now on, of the nodes that belong to one member no more is held than that, all together."""
+        """From now on, limit the records of all nodes of one member to `bytes_max` in total.
+
+        Args:
+            nodes_of_member: Returns the nodes that share a quota with the given node.
+        """
         self._allowances.bound_members(nodes_of_member, bytes_max)
 
     def weigh_anew(self) -> None:
-        """Allowances are shared otherwise, or emptied: there may be room again for who had none."""
+        """Request records of over-quota authors again, because quotas were regrouped or space was freed."""
         self._full.clear()
 
     def opened(self, topics: Sequence[str] | None = None) -> None:
-        """A session over these topics (None: all) is complete, or nobody was there in time: writing is allowed."""
+        """Allow writes to `topics`, or to all topics if None.
+
+        Called after the first session or its timeout.
+        """
         for topic in self._topics if topics is None else topics:
             self._writable[topic] = None
 
     def writable(self, topic: str) -> bool:
-        """Whether this node may write: after a start it first meets somebody, lest it fork its own log."""
+        """Return whether this node may write to `topic`.
+
+        It may not while its disk is full, or after a start until it has synchronized, which avoids forking
+        its own log.
+        """
         return topic in self._writable and not self._outbox.disk_full
 
     # Reading: views.RecordsView.
@@ -203,7 +225,7 @@ class RecordBook:
         return self._topic(topic).contents()
 
     def holds(self, signed: SignedRecord) -> Record | None:
-        """The record as held, if these bytes are."""
+        """Return the stored record with exactly these bytes, or None if there is none."""
         try:
             record = parse_shaped(signed, self._config)
         except ValueError:
@@ -212,8 +234,9 @@ class RecordBook:
         return held.record(record.digest) if held is not None and record.digest in held else None
 
     def complete(self, topic: str, after: Mapping[Log, int]) -> list[tuple[Log, int, list[Record]]]:
-        """Of each log whose frontier is beyond `after` (0 where it is not named): its name, the frontier, and the
-        records between the two in number order.
+        """Return (log, frontier, new records) for each log whose frontier is beyond its position in `after`.
+
+        The records lie between that position, 0 by default, and the frontier, in sequence order.
         """
         return [
             (held.log, held.frontier, held.stretch(after.get(held.log, 0), held.frontier))
@@ -222,7 +245,7 @@ class RecordBook:
         ]
 
     def highest_of(self, nodes: Sequence[NodeId]) -> tuple[tuple[bytes, int], ...]:
-        """All logs of these nodes in every topic, by name, and the highest number held of each."""
+        """Return (log name, highest stored record number) for all logs of `nodes` in all topics."""
         return tuple(
             (held.name, held.highest)
             for topic in self._topics.values()
@@ -231,7 +254,9 @@ class RecordBook:
         )
 
     def families(self, topic: str, nodes: Sequence[NodeId]) -> dict[bytes, int]:
-        """How many bytes these nodes have written of each family of subjects (see `Quota`)."""
+        """Return how many bytes of records `nodes` have in each subject family of `topic` (see
+        `RecordQuota`).
+        """
         found: Counter[bytes] = Counter()
         for held in self._topic(topic).logs():
             if held.log.node in nodes:
@@ -239,7 +264,9 @@ class RecordBook:
         return found
 
     def unended(self, topic: str) -> list[bytes]:
-        """The families of which a tombstone that this node wrote now would replace something, sorted."""
+        """Return the sorted subject families in which a new tombstone of this node would supersede
+        records.
+        """
         own = [held for held in self._topic(topic).logs() if self._own.is_current(held.log)]
         return sorted(family for held in own for family in held.family_sizes)
 
@@ -253,12 +280,17 @@ class RecordBook:
         then: Then | None = None,
         again: Sequence[Record] = (),
     ) -> tuple[list[Record], int]:
-        """Sign and hold one record per item; returns them and the id of their `Persist`.
+        """Sign, store and persist one record for each (key, body) item.
 
-        The first items say `again` what those records say: each takes its record's place, and beats nothing that that did not.
-
-        Raises `CollaError` `not_ready` before the node may write, `too_large` for a body beyond the bound,
-        `quota_reached` when this node has written as much as one may.
+        Args:
+            on_persisted: Called with the outcome of the disk write.
+            reissued: Records that the first items repeat. Each such item takes its original's timestamp and
+                causal position, so it wins no conflict that the original lost.
+        Returns:
+            The new records, and the id of their `Persist` effect.
+        Raises:
+            CollaError: `not_ready` if the topic is not writable yet, `too_large` for an oversized body, or
+                `quota_reached`.
         """
         if not self.writable(topic):
             raise CollaError(
@@ -292,7 +324,7 @@ class RecordBook:
         if held.retention is not None:
             before = held.log_of(log).records()
             seen = held.retention.claim(before, len(body))
-            # The stamps of a stream grow along the log, whatever the clock does.
+            # Timestamps in a stream increase along the log, even if the clock goes backward.
             stamp = next_stamp(before[-1:], now.wall_ms)
         else:
             versions = again or held.versions(key)
@@ -311,9 +343,9 @@ class RecordBook:
         return record
 
     def _check_quota(self, topic: str, items: Sequence[tuple[Key, bytes]]) -> None:
-        """Raise `CollaError` when other nodes would drop what this one is about to write.
+        """Raise `CollaError` if other nodes would drop these items as over quota.
 
-        What it wrote before it can always change: all its subjects together fit one log.
+        Existing subjects are exempt from the subject limit, since all of this node's subjects fit in one log.
         """
         held, me = self._topic(topic), self.identity.node
         new = held.new_subjects(me, [key.subject for key, _ in items])
@@ -337,16 +369,18 @@ class RecordBook:
             )
 
     def acknowledged(self, log: LogId, number: int) -> None:
-        """Another node holds that record of ours."""
+        """Record that another node durably stores record `number` of this node's log `log`."""
         self._own.acknowledged(log, number)
 
     def session_confirmed(self, topics: Sequence[str]) -> None:
-        """A session found another node's records equal to ours: all of our logs are known elsewhere."""
+        """Mark this node's logs in `topics` as fully replicated, after a session found a peer's records
+        equal.
+        """
         news = [topic for topic in topics if self._own.confirm_all(topic)]
         if news:
             self._outbox.persist(*[self._own.cell(topic) for topic in news])
 
-    # Merging what others give.
+    # Merging records from other nodes.
 
     def receive(
         self,
@@ -354,10 +388,13 @@ class RecordBook:
         segments: Sequence[Segment] = (),
         topics: Sequence[str] | None = None,
     ) -> Received:
-        """Verify, merge and persist records from elsewhere. Bad ones are counted, never raised.
+        """Verify, merge and persist records from another node. Invalid records are counted and raise no
+        error.
 
-        If they are all the live records of some `segments`, frontiers move; a segment with a record that does not verify
-        moves nothing. Records of other topics than `topics` (None: any) are rejected.
+        Args:
+            segments: Log ranges whose live records are all in `signed`. The frontiers advance over them,
+                unless a record fails verification.
+            topics: The only topics to accept, or None for all.
         """
         merge = _Merge()
         admitted: list[Record] = []
@@ -380,12 +417,12 @@ class RecordBook:
         return Received(changes, merge.rejected)
 
     def take_changes(self) -> tuple[RecordChange, ...]:
-        """What was written or merged since the last call."""
+        """Return and clear the list of keys that were written or merged since the last call."""
         changes, self._changes = self._changes, []
         return tuple(changes)
 
     def _admit(self, signed: SignedRecord, topics: Sequence[str] | None, merge: _Merge) -> Record | None:
-        """One record, decoded and judged; None when it changes nothing: known, replaced or rejected."""
+        """Decode and validate one record. Return None if it is already stored, superseded or rejected."""
         try:
             record = parse_shaped(signed, self._config)
         except ValueError:
@@ -398,17 +435,18 @@ class RecordBook:
         if fault == "":
             return record
         if fault == "over_quota":
-            # Its author is to blame, not whoever passes it on.
+            # The author is at fault, not the node that forwarded the record.
             self._note_excess(record.log.node)
             return None
         self._reject(fault, merge)
         if fault != "invalid_body":
-            # An invalid body was signed by its author: nobody can mend it, so it holds no segment up.
+            # The author signed the invalid body, so no peer has a better one and it must not block the
+            # segment.
             merge.spoiled[log_name(record.log)] = None
         return None
 
     def _is_old_news(self, record: Record) -> bool:
-        """Whether the record changes nothing, so that its signature need not be verified."""
+        """Return whether the record would change nothing, so that signature verification can be skipped."""
         topic = self._topics.get(record.log.topic)
         held = None if topic is None else topic.find(record.log)
         if held is None or self._own.is_current(record.log):
@@ -416,7 +454,7 @@ class RecordBook:
         return record.digest in held or (record.number <= held.frontier and held.replaced(record))
 
     def _fault(self, record: Record, topics: Sequence[str] | None) -> str:
-        """Why the record cannot be held; empty when it can."""
+        """Return the code of the reason why the record cannot be stored, or "" if it can."""
         topic = self._topics.get(record.log.topic)
         node = record.log.node
         if topic is None or (topics is not None and record.log.topic not in topics):
@@ -464,7 +502,7 @@ class RecordBook:
             self._drop(topic, old, merge)
 
     def _make_room_for_log(self, topic: Topic, log: Log, merge: _Merge) -> bool:
-        """Whether the log may be held; another one of its author may have to go for it."""
+        """Return whether `log` may be stored, evicting another log of the same author if necessary."""
         if not topic.takes(log):
             topic.shed = True
             self._note_excess(log.node)
@@ -481,7 +519,7 @@ class RecordBook:
         return True
 
     def _note_excess(self, author: NodeId) -> None:
-        """Count what was dropped, and tell people once who has written more than one may."""
+        """Count a record that was dropped as over quota, and warn once per author."""
         self.rejections["over_quota"] = self.rejections.get("over_quota", 0) + 1
         if author not in self._excessive:
             self._excessive[author] = None
@@ -494,10 +532,10 @@ class RecordBook:
         merge.changed[topic.name, record.key] = None
 
     def _persist(self, merge: _Merge, then: Then | None = None) -> int | None:
-        """Put all that the step changed into one `Persist`; None when nothing changed."""
+        """Emit one `Persist` with all changes of this step and return its id, or None if nothing changed."""
         writes: list[Write] = []
         for slot, drop in merge.dropped.items():
-            # What came and went within one step never reaches the disk.
+            # A record that was added and dropped in the same step is never written.
             if merge.stored.pop(slot, None) is None:
                 writes.append(drop)
         writes += merge.stored.values()
@@ -508,10 +546,12 @@ class RecordBook:
         writes += [self._own.cell(topic) for topic in merge.own]
         return self._outbox.persist(*writes, then=then) if writes else None
 
-    # Forks: an old copy of this node's disk came back.
+    # Forks, which occur when this node's disk is restored from an old copy.
 
     def _forked(self, records: Sequence[Record]) -> list[str]:
-        """The topics whose present own log has, among `records`, ones that this node did not write."""
+        """Return the topics in which `records` contain entries of this node's current log that it did not
+        write.
+        """
         topics: dict[str, None] = {}
         for record in records:
             if self._own.is_current(record.log):
@@ -523,15 +563,16 @@ class RecordBook:
         return list(topics)
 
     def _fork(self, topic: str, merge: _Merge) -> None:
-        """Open a new log and say again there what our branch says and nobody had confirmed.
+        """Start a new log, and reissue the local branch's unconfirmed records in it.
 
-        With the stamp and the `seen` that it had, so that it stays concurrent to the other branch.
+        They keep their timestamps and version vectors, so they remain concurrent with the other branch.
         """
         own = self._own.current(topic)
         if own is None or topic in self._worn or self._outbox.disk_full:
             return
         if self._topic(topic).has_all_logs(self.identity.node):
-            # Numbers of this log were given out twice, and there is no other: it is not written to any more.
+            # This log has duplicate numbers and no further log is allowed, so the topic becomes read-only
+            # here.
             self._worn[topic] = None
             return
         old_log = self._own.log(topic)
@@ -541,7 +582,7 @@ class RecordBook:
         self._own.renew(topic)
         merge.own[topic] = None
         if held is not None:
-            # The frontier of a log that is not (any more) the own one has a cell of its own.
+            # Once a log is no longer the current own log, its frontier needs a local entry of its own.
             merge.frontiers[old_log] = (held, -1)
         for record in branch:
             log = self._own.log(topic)
@@ -550,19 +591,25 @@ class RecordBook:
         text = f"An old disk came back: {topic} has two branches, {len(branch)} records were kept beside."
         self._outbox.notify("log_forked", text, node=self.identity.node)
 
-    # Comparing with others: what sessions ask.
+    # Queries for anti-entropy.
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The registered topics, in the order of their registration."""
+        """The registered topics, in registration order."""
         return tuple(self._topics)
 
     def fingerprint(self, topics: Sequence[str]) -> bytes:
-        """A hash over frontiers and live records of these topics: equal ones need no session."""
+        """Return a hash of the frontiers and live records of `topics`.
+
+        Nodes with equal hashes are in sync.
+        """
         return digest(b"".join(self._topic(topic).fingerprint() for topic in sorted(topics)))
 
     def summary(self, topics: Sequence[str], *, hashes: bool = False) -> tuple[Frontier, ...]:
-        """All frontiers of these topics, with the logs' hashes if asked for. Sorted by name within a topic."""
+        """Return the frontier of every log in `topics`, sorted by log name within each topic.
+
+        With `hashes`, each frontier includes the hash of the log's content.
+        """
         return tuple(
             Frontier(held.name, held.frontier, held.hash if hashes else b"")
             for topic in topics
@@ -570,12 +617,12 @@ class RecordBook:
         )
 
     def hash_of(self, log: bytes) -> bytes:
-        """The hash of the log of that name; empty when it is unknown."""
+        """Return the content hash of the log named `log`, or b"" if the log is unknown."""
         held = self._by_name.get(log)
         return b"" if held is None else held.hash
 
     def gaps(self, theirs: Sequence[Frontier]) -> list[Segment]:
-        """What a peer with these frontiers has and we lack, as far as frontiers tell."""
+        """Return the log ranges that a peer has and this node lacks, judging by the peer's frontiers."""
         found = []
         for frontier in theirs:
             held = self._by_name.get(frontier.log)
@@ -589,10 +636,10 @@ class RecordBook:
     def segments(
         self, wanted: Sequence[Segment], topics: Sequence[str], bytes_max: int, records_max: int
     ) -> Segments:
-        """The live records of a prefix of `wanted`, within the budget; the last segment may end earlier.
+        """Return the live records for as many of the `wanted` ranges, in order, as fit in the limits.
 
-        Of a log that is unknown here, or of no topic of `topics`, the segment comes back empty. At least one
-        record is given, when there is one.
+        The last range may be shortened. A range is empty if its log is unknown or not in `topics`. At least
+        one record is returned if any exists.
         """
         segments: list[Segment] = []
         records: list[SignedRecord] = []
@@ -610,14 +657,20 @@ class RecordBook:
         return Segments(tuple(segments), tuple(records))
 
     def page(self, log: bytes, after: int, topics: Sequence[str]) -> Page:
-        """A page of the inventory of the log of that name; empty when it is unknown or of no such topic."""
+        """Return one page of the inventory of the log named `log`, starting after record number `after`.
+
+        The page is empty if the log is unknown or not in `topics`.
+        """
         held = self._of_topics(log, topics)
         return (
             Page(after, b"", False) if held is None else held.page(after, self._config.inventory_entries_max)
         )
 
     def lacking(self, log: bytes, digests: Sequence[bytes]) -> list[bytes]:
-        """Which of these digests of records of the log are not held."""
+        """Return those of `digests` that this node lacks in the log named `log`.
+
+        Empty if its author is over quota.
+        """
         held = self._by_name.get(log)
         if held is not None and (held.log.node, held.log.topic) in self._full:
             return []
@@ -626,7 +679,11 @@ class RecordBook:
     def chosen(
         self, log: bytes, digests: Sequence[bytes], topics: Sequence[str], bytes_max: int
     ) -> tuple[int, tuple[SignedRecord, ...]]:
-        """The held ones of a prefix of these digests of a log, and how long the prefix is (at least 1)."""
+        """Look up records of the log named `log` by digest, in order, up to about `bytes_max`.
+
+        Returns:
+            The number of digests processed, at least 1, and the stored records among them.
+        """
         held = self._of_topics(log, topics)
         records: list[SignedRecord] = []
         for place, one in enumerate(digests):
@@ -646,20 +703,20 @@ class RecordBook:
         return found
 
     def _of_topics(self, log: bytes, topics: Sequence[str]) -> HeldLog | None:
-        """The log of that name, if it is known and of one of the topics."""
+        """Return the log named `log` if it is known and belongs to one of `topics`."""
         held = self._by_name.get(log)
         return held if held is not None and held.log.topic in topics else None
 
 
 class Received(msgspec.Struct, frozen=True):
-    """What came of a batch: the keys that changed, and how many records were rejected."""
+    """The result of merging a batch of records: the keys that changed, and the number of rejected records."""
 
     changes: list[RecordChange]
     rejected: int
 
 
 class _Merge:
-    """What one step does to the book, until it is persisted."""
+    """The changes of one step to the record set, collected until they are persisted."""
 
     def __init__(self) -> None:
         self.stored: dict[bytes, StoreRecord] = {}
@@ -672,7 +729,7 @@ class _Merge:
         self.rejected = 0
 
     def touch(self, held: HeldLog) -> None:
-        """Remember the log's frontier as it was before this step."""
+        """Remember the log's frontier from before this step."""
         self.frontiers.setdefault(held.log, (held, held.frontier))
 
 
@@ -685,12 +742,12 @@ def _validity(topic: Topic, record: Record) -> str:
 
 
 def claims_records(cell: str) -> bool:
-    """Whether the cell of that name says which records are held: it counts no more where some of them may be lost."""
+    """Return whether a local entry tracks a log position, and so is invalid if records may have been lost."""
     return cell.startswith((OWN_CELL_PREFIX, FRONTIER_CELL_PREFIX))
 
 
 def slot_of(signed: SignedRecord) -> bytes:
-    """Where a record stands on the disk: a hash over it, so that damage shows."""
+    """Return a record's key on disk, which is a hash of the record so that corruption can be detected."""
     return digest(signed.payload + signed.signature)[:DIGEST_BYTES]
 
 
@@ -699,27 +756,30 @@ def _frontier_cell(topic: str, held: HeldLog) -> str:
 
 
 class OwnLog(msgspec.Struct, array_like=True):
-    """One own log: its id, the last number given out, and up to which number others are known to hold it."""
+    """One of this node's logs: its id, its last used number, and the number up to which peers are known to
+    store it.
+    """
 
     id: LogId
     number: int = 0
     confirmed: int = 0
 
     def cell(self, topic: str) -> StoreCell:
-        """The write that makes it durable."""
+        """Return the write that persists this state as the own log of `topic`."""
         return StoreCell(OWN_CELL_PREFIX + topic, msgspec.msgpack.encode(self))
 
 
 class OwnLogs:
-    """This node's own logs, one a topic: the numbers that it gave out, and what of them is known elsewhere.
+    """This node's current log in each topic, with its sequence numbers and their replication state.
 
-    When the book meets records of an own log which this node did not write, an old copy of its disk has come back: the log has
-    two branches. The node opens a new log, and says again there what its own branch says and nobody had confirmed, so that both
-    branches live on as concurrent changes. Every change here is made durable by the cell that `cell` gives.
+    If the record set receives records of an own log that this node did not write, its disk was restored from
+    an old copy and the log has forked. The node then starts a new log and reissues its unconfirmed records
+    there, so that both branches survive as concurrent changes. The caller persists each change with
+    `to_write`.
     """
 
     def __init__(self, node: NodeId, rng: Random, durable: Durable) -> None:
-        """A malformed cell counts as none: the log that it named is not written to any more."""
+        """Load the stored logs. A malformed entry is ignored, and its log is never written again."""
         self._node = node
         self._rng = rng
         self._logs: dict[str, OwnLog] = {}
@@ -739,33 +799,38 @@ class OwnLogs:
             self._confirmed_on_disk[topic] = own.confirmed
 
     def current(self, topic: str) -> OwnLog | None:
+        """Return the state of this node's current log in `topic`, or None if it has none."""
         return self._logs.get(topic)
 
     def log(self, topic: str) -> Log:
-        """The log to write to; a fresh one when there is none yet."""
+        """Return this node's current log in `topic`, creating one if necessary."""
         own = self._logs.get(topic)
         if own is None:
             own = self.renew(topic)
         return Log(self._node, own.id, topic)
 
     def next_number(self, topic: str) -> int:
-        """The number of the next record. The log must exist."""
+        """Allocate the next record number in this node's log in `topic`, which must exist."""
         own = self._logs[topic]
         own.number += 1
         return own.number
 
     def renew(self, topic: str) -> OwnLog:
-        """Open a fresh log in place of the present one."""
+        """Replace this node's current log in `topic` with a new, empty one."""
         own = self._logs[topic] = OwnLog(LogId(random_id(self._rng)))
         self._confirmed_ahead[topic] = {}
         return own
 
     def is_current(self, log: Log) -> bool:
+        """Return whether `log` is the one that this node currently writes in its topic."""
         own = self._logs.get(log.topic)
         return own is not None and log.node == self._node and own.id == log.id
 
     def acknowledged(self, log: LogId, number: int) -> None:
-        """Another node holds that record of ours. `confirmed` grows only without gaps."""
+        """Record that a peer stores record `number` of `log`.
+
+        `confirmed` advances only over contiguous numbers.
+        """
         for topic, own in self._logs.items():
             if own.id == log and own.confirmed < number <= own.number:
                 ahead = self._confirmed_ahead.setdefault(topic, {})
@@ -775,7 +840,10 @@ class OwnLogs:
                     del ahead[own.confirmed]
 
     def confirm_all(self, topic: str) -> bool:
-        """Another node holds all of our log; returns whether the disk does not say so yet."""
+        """Mark the whole own log of `topic` as stored by a peer.
+
+        Return whether that still has to be persisted.
+        """
         own = self._logs.get(topic)
         if own is None:
             return False
@@ -784,17 +852,17 @@ class OwnLogs:
         return self._confirmed_on_disk.get(topic, 0) != own.confirmed
 
     def cell(self, topic: str) -> StoreCell:
-        """The write that makes the log's numbers durable."""
+        """Return the write that persists the numbers of this node's log in `topic`."""
         self._confirmed_on_disk[topic] = self._logs[topic].confirmed
         return self._logs[topic].cell(topic)
 
 
 class Allowances:
-    """How many bytes of whose records are held: of each member within a bound, of unknown authors within a small one.
+    """Limits the total size of stored records per member, with a small shared limit for unknown authors.
 
-    Sizes have no order that would hold whatever becomes known later (an older, smaller record would fit where a newer one did
-    not), as `Quota` needs it. So both bounds depend on what came first, and are the last resort against who fills disks and
-    memories. Nobody is bounded before `judge_authors` and `bound_members` were called.
+    Unlike `RecordQuota`, these limits depend on the order of arrival: an older, smaller record may fit where
+    a newer one did not. They are a last resort against attempts to exhaust disk or memory. No limit applies
+    until `limit_unknown_authors` and `limit_members` are called.
     """
 
     def __init__(self, topics: dict[str, Topic], unknown_bytes_max: int) -> None:
@@ -806,23 +874,23 @@ class Allowances:
         self._member_bytes_max = ANY
 
     def judge_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, records of authors that `known` denies are taken within a bound only."""
+        """From now on, limit the total size of the records whose author `known` returns False for."""
         self._knows_author = known
         for topic in self._topics.values():
             for record in topic.records():
                 self.take_unknown(record)
 
     def bound_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
-        """From now on, of the nodes that belong to one member no more is taken than that, all together."""
+        """From now on, limit the records of all nodes of one member to `bytes_max` in total."""
         self._nodes_of_member, self._member_bytes_max = nodes_of_member, bytes_max
 
     @property
     def reserve(self) -> int:
-        """Of what a member may fill so much is left for changing what there is already."""
+        """The part of a member's quota that is reserved for updating existing subjects."""
         return self._member_bytes_max // RESERVED
 
     def has_room(self, node: NodeId, size: int, where: Topic) -> bool:
-        """Whether the member of that node may fill so many bytes more there."""
+        """Return whether the member who owns `node` may store `size` more bytes in the topic `target`."""
         topics = [one for one in self._topics.values() if one.quota.family_bytes == where.quota.family_bytes]
         if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
             return True
@@ -831,7 +899,10 @@ class Allowances:
         return held + size <= self._member_bytes_max
 
     def take_unknown(self, record: Record) -> bool:
-        """Count the record against the bound if its author is unknown; False when there is no room for it."""
+        """Charge the record to the limit for unknown authors if its author is unknown.
+
+        Return False if it does not fit.
+        """
         known = self._knows_author
         if known is None or known(record.log.node):
             return True
@@ -846,14 +917,16 @@ class Allowances:
 
 
 class Quarantine:
-    """A record that breaks whoever reads it costs its own matter only, never the node (decision 0021).
+    """Isolates exceptions from reading records, so that a poison record cannot crash the node (decision
+    0021).
 
-    Views are made of many small readings: one service, one path, one message, one fact about the membership. Each goes through
-    here. When a reading raises, which is a fault of colla whatever the record holds, that matter is passed over as if its
-    records were of an unknown kind: they stay held, are handed on, and are read again when something changes or another version
-    starts. People are told once. A simulation takes such a notice for a violation.
+    Views read one item at a time through this class: a service, a path, a message or a membership fact. An
+    exception is always a bug in colla, whatever the record contains. The item is then skipped as if its
+    records were of an unknown kind. They are still stored and forwarded, and are read again after a change or
+    an upgrade.
 
-    Without an outbox there is nobody to tell: then faults are raised.
+    The user is notified once, and the simulator treats that as an invariant violation. Without an outbox,
+    exceptions propagate.
     """
 
     def __init__(self, outbox: Outbox | None = None) -> None:
@@ -861,7 +934,12 @@ class Quarantine:
         self._told: dict[tuple[str, bytes], None] = {}
 
     def read(self, what: str, subject: bytes, reading: Callable[[], T], otherwise: T) -> T:
-        """What `reading` returns, or `otherwise` when it raises. `what` names the sort of matter to people."""
+        """Return the result of `read`, or report the exception and return `default` if it raises.
+
+        Args:
+            description: The kind of item, such as "the name", for the report.
+            subject: The id of the item.
+        """
         try:
             return reading()
         except Exception as fault:

@@ -1,31 +1,30 @@
-"""Sessions: two-way anti-entropy between two nodes (Golding, 1992).
+"""Anti-entropy: sessions in which two nodes exchange the records that either one lacks (Golding, 1992).
 
-Owns: the sessions that are open, at most one per peer. Each side pulls what it lacks; the two directions are independent, and
-both sides conclude alike, since both compare the same two fingerprints. With whom a node holds them, and when, is for
-`Meetings`. What the two say to each other:
+A node has at most one open session per peer. Each side independently pulls what it lacks. Both reach the same
+result, because they compare the same two fingerprints. `AntiEntropyScheduler` chooses the peers and the
+times. The messages are:
 
-    Opening      →            topics and fingerprint
-                 ← Summary    frontiers (or Closing, when the fingerprints are equal)
-    Summary      →
-    SegmentsWanted, InventoryWanted, RecordsWanted ⇄ Delta, Inventory     each side asks for what it lacks
-    Finished     ⇄            fingerprints; when they differ, once more with hashes in the Summary
+    SessionOpen     →  topics and fingerprint
+    SessionSummary  ←  frontiers, or SessionClose if the fingerprints are equal
+    SessionSummary  →  frontiers
+    SegmentsRequest, InventoryRequest, RecordsRequest ⇄ RecordsDelta, InventoryResponse
+    PullFinished    ⇄  fingerprints; if they differ, a second round follows with log hashes
 
 Transitions of one session with one peer:
+    -        open                                        -> opening  the fingerprint is sent
+    -        SessionOpen, equal fingerprints             -> -        finished: in sync
+    -        SessionOpen, different fingerprints         -> pulling  a summary is sent
+    opening  SessionOpen from a lower node id            -> pulling  simultaneous open: its session wins
+    opening  SessionClose: in sync, or rejected          -> -        finished
+    opening  SessionSummary                              -> pulling  a summary and requests are sent
+    pulling  a summary, a request or a response          -> pulling  respond, merge, request more
+    pulling  both finished, fingerprints differ          -> pulling  another round, up to `ROUNDS_MAX`
+    pulling  both finished                               -> -        finished
+    pulling  protocol violation                          -> -        finished: incomplete
+    opening, pulling  timeout, sleep, a new SessionOpen  -> -        finished: incomplete
 
-    -        open                                     -> opening  the peer is sent the fingerprint
-    -        Opening of the peer, equal fingerprints  -> -        concluded: equal
-    -        Opening of the peer, others              -> pulling  the peer is sent a summary
-    opening  Opening of the peer, it comes first      -> pulling  both opened at once: the lower node's counts
-    opening  Closing: equal, or refused               -> -        concluded
-    opening  Summary                                  -> pulling  a summary goes back, then questions
-    pulling  Summary, Delta, Inventory, questions     -> pulling  merged, answered, asked on
-    pulling  both finished, fingerprints differ       -> pulling  one more round, `ROUNDS_MAX` at most
-    pulling  both finished                            -> -        concluded
-    pulling  misbehaviour                             -> -        concluded: not complete
-    opening, pulling  silence, sleep, a new Opening   -> -        concluded: not complete
-
-Invariants: a session ends, whatever the peer sends (rounds, messages and silence are bounded); it touches only the topics
-that both sides allow; a lost message costs time, never records.
+Invariants: a session ends whatever the peer sends, because rounds, messages and idle time are limited. It
+touches only topics that both sides allow. A lost message costs time but never records.
 """
 
 from __future__ import annotations
@@ -70,11 +69,11 @@ ROUNDS_MAX = 2
 SESSION_BITS = 48
 
 
-# Messages, part of the wire format. `session` is the number that the initiator gave it.
+# Messages, which are part of the wire format. `session` is the id that the initiator chose.
 
 
 class Opening(Message, frozen=True, tag="s+"):
-    """I want a session over these topics; this is my fingerprint over them."""
+    """Starts an anti-entropy session for `topics`, with the sender's fingerprint of them."""
 
     session: int
     topics: tuple[str, ...]
@@ -82,7 +81,7 @@ class Opening(Message, frozen=True, tag="s+"):
 
 
 class Summary(Message, frozen=True, tag="s="):
-    """My frontiers, with the logs' hashes in the second round. `topics`: those that the session is about."""
+    """The sender's log frontiers for the session's `topics`. In the second round they include log hashes."""
 
     session: int
     round: int
@@ -91,14 +90,17 @@ class Summary(Message, frozen=True, tag="s="):
 
 
 class SegmentsWanted(Message, frozen=True, tag="s?"):
-    """Send me the live records of these segments. Answered by `Delta`."""
+    """Requests the live records in these log ranges. The response is `RecordsDelta`."""
 
     session: int
     segments: tuple[Segment, ...]
 
 
 class InventoryWanted(Message, frozen=True, tag="si?"):
-    """Which records do you hold of this log behind that number? Answered by `Inventory`."""
+    """Requests the numbers and digests of a log's records after number `after`.
+
+    The response is `InventoryResponse`.
+    """
 
     session: int
     log: bytes
@@ -106,7 +108,7 @@ class InventoryWanted(Message, frozen=True, tag="si?"):
 
 
 class RecordsWanted(Message, frozen=True, tag="sr?"):
-    """Send me the records of this log with these digests. Answered by `Delta`."""
+    """Requests the records of one log that have these digests. The response is `RecordsDelta`."""
 
     session: int
     log: bytes
@@ -114,8 +116,11 @@ class RecordsWanted(Message, frozen=True, tag="sr?"):
 
 
 class Delta(Message, frozen=True, tag="s!"):
-    """Records. To `SegmentsWanted`: all the live ones of `segments`, which are a prefix of those wanted, the last
-    perhaps shorter. To `RecordsWanted`: those still held of the first `served` digests.
+    """The records sent in response to a request.
+
+    For a `SegmentsRequest`, they are all live records of `segments`, a prefix of the requested ranges whose
+    last one may be shortened. For a `RecordsRequest`, they are the records still stored among the first
+    `served` digests.
     """
 
     session: int
@@ -125,7 +130,10 @@ class Delta(Message, frozen=True, tag="s!"):
 
 
 class Inventory(Message, frozen=True, tag="si!"):
-    """All that I hold of the log with `after` < number ≤ `through`, as joined 24-byte entries; `more` follows."""
+    """The sender's records of a log with `after` < number ≤ `through`, as 24-byte (number, digest) entries.
+
+    `more` says that the log continues after this page.
+    """
 
     session: int
     log: bytes
@@ -136,7 +144,7 @@ class Inventory(Message, frozen=True, tag="si!"):
 
 
 class Finished(Message, frozen=True, tag="s."):
-    """I lack nothing any more of what you told me in this round; my fingerprint now."""
+    """Reports that the sender has pulled everything it lacked in this round, with its new fingerprint."""
 
     session: int
     round: int
@@ -144,7 +152,9 @@ class Finished(Message, frozen=True, tag="s."):
 
 
 class Closing(Message, frozen=True, tag="s-"):
-    """The session ends. With the opener's fingerprint when we are equal, else empty and with the reason."""
+    """Ends a session. It has the initiator's `fingerprint` if both sides are in sync, and otherwise a
+    `reason`.
+    """
 
     session: int
     fingerprint: bytes = b""
@@ -152,7 +162,7 @@ class Closing(Message, frozen=True, tag="s-"):
 
 
 class SessionStalled(Timer, frozen=True):
-    """Nothing may have come from the peer for a while; stale when `heard` messages were not the last."""
+    """Timer that ends a session if no message has arrived since the session had `message_count` messages."""
 
     peer: NodeId
     session: int
@@ -163,7 +173,7 @@ Question: TypeAlias = SegmentsWanted | InventoryWanted | RecordsWanted
 
 
 class Sessions:
-    """All open sessions of a node."""
+    """Runs this node's anti-entropy sessions, both those that it starts and those that peers start."""
 
     MESSAGES: ClassVar[tuple[type[Message], ...]] = (
         Opening,
@@ -187,10 +197,12 @@ class Sessions:
         self._book = book
         self._sessions: dict[NodeId, _Session] = {}
         self.topics: tuple[str, ...] | None = None
-        """Those that may be shared; None: all that the book has."""
+        """The topics that may be shared, or None for all registered topics."""
 
     def open(self, peer: NodeId, topics: tuple[str, ...], now: Instant) -> None:
-        """Begin a session; nothing happens when one with that peer is open, or too many are."""
+        """Start a session with `peer` for `topics`, unless one with that peer or too many in total
+        are open.
+        """
         if (
             peer == self._node
             or peer in self._sessions
@@ -202,11 +214,12 @@ class Sessions:
         self._send_opening(session)
 
     def is_open(self, peer: NodeId) -> bool:
+        """Return whether a session with `peer` is in progress."""
         return peer in self._sessions
 
     @hears(*MESSAGES)
     def message(self, peer: NodeId, message: Message, now: Instant) -> list[Conclusion]:
-        """A message of a session arrived."""
+        """Handle a session message. If the peer violates the protocol, end the session and log a warning."""
         topics_allowed = self._book.topics if self.topics is None else self.topics
         if isinstance(message, Opening):
             return self._opened(peer, message, now, topics_allowed)
@@ -228,7 +241,9 @@ class Sessions:
 
     @hears(SessionStalled)
     def stalled(self, timer: SessionStalled, late_s: float, now: Instant) -> list[Conclusion]:
-        """A session may have stalled."""
+        """End the session if no message has arrived since the timer was set, and otherwise set the timer
+        again.
+        """
         session = self._sessions.get(timer.peer)
         if session is None or session.number != timer.session:
             return []
@@ -239,7 +254,7 @@ class Sessions:
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> list[Conclusion]:
-        """The computer slept: no peer waits for us any more."""
+        """End all sessions after a system sleep, since the peers no longer wait for them."""
         ended: list[Conclusion] = []
         for session in list(self._sessions.values()):
             ended += self._end(session, equal=False, complete=False, reason="slept")
@@ -254,10 +269,11 @@ class Sessions:
             if not open_one.initiated and open_one.number == message.session:
                 return []
             if not open_one.initiated or open_one.round > 0:
-                # The peer knows nothing of that session any more, else it would not open another.
+                # The peer would not open a new session if it still knew the old one.
                 conclusions += self._end(open_one, equal=False, complete=False)
             elif self._node < peer:
-                # Both opened at once, and the lower node's session counts. The peer may have missed our opening.
+                # Both sides opened at once, and the lower node id wins. Resend, since the peer may have
+                # missed the message.
                 self._send_opening(open_one)
                 return []
             else:
@@ -359,7 +375,7 @@ class Sessions:
         self._outbox.send(session.peer, Summary(session.number, number, session.topics, frontiers))
 
     def _go_on(self, session: _Session) -> list[Conclusion]:
-        """Ask the next question of the pull, or say that it is finished."""
+        """Send the pull's next request, or `PullFinished` if nothing is missing."""
         if session.pull is None:
             return []
         question = session.pull.next_question()
@@ -372,7 +388,10 @@ class Sessions:
         return self._conclude(session)
 
     def _conclude(self, session: _Session) -> list[Conclusion]:
-        """Both sides compare the same two fingerprints, so they decide alike."""
+        """End the session or start another round once both sides have finished.
+
+        Both compare the same fingerprints.
+        """
         if session.own_finish is None or session.their_finish is None:
             return []
         if session.own_finish == session.their_finish:
@@ -415,7 +434,7 @@ class Sessions:
 
 
 class _Session:
-    """One open session. `round` is 0 until the peer's first summary has come."""
+    """The state of one open session. `round` is 0 until the peer's first summary arrives."""
 
     def __init__(self, peer: NodeId, number: int, topics: tuple[str, ...], initiated: bool) -> None:
         self.peer = peer
@@ -432,11 +451,11 @@ class _Session:
 
 
 class Pull:
-    """One direction of a session: what this node still lacks of what its peer told it, and the next question.
+    """One direction of an anti-entropy session: it tracks what this node lacks and produces the next request.
 
-    First the gaps between the frontiers. Then, if the peer's summary has hashes, an inventory of every log that still differs
-    (a fork, or records ahead of a gap). One question is open at a time. Every answer shortens what is left, else the peer is at
-    fault: a pull ends, whatever the peer sends.
+    It first requests the gaps between the frontiers. If the peer's summary has hashes, it then requests an
+    inventory of each log that still differs, because of a fork or of records beyond a gap. Only one request
+    is outstanding. A response that makes no progress is a protocol violation, so a pull always ends.
     """
 
     def __init__(
@@ -460,7 +479,7 @@ class Pull:
         self._question: Question | None = None
 
     def next_question(self) -> Question | None:
-        """The question to ask now; None when nothing is lacking any more."""
+        """Return the next request to send, or None if nothing is missing."""
         if self._page is not None and not self._lacking:
             self._book.receive((), (self._page,), self._topics)
             self._page = None
@@ -468,7 +487,11 @@ class Pull:
         return self._question
 
     def delta(self, message: Delta) -> Received:
-        """Merge the answer to the open question. Raises `Misbehaviour`."""
+        """Merge the records that answer the outstanding request.
+
+        Raises:
+            SessionProtocolError: If the response does not match the request.
+        """
         match self._question:
             case SegmentsWanted(segments=asked):
                 self._check_segments(message.segments, asked)
@@ -487,7 +510,11 @@ class Pull:
         return received
 
     def inventory(self, message: Inventory) -> None:
-        """Note what the peer holds of a log and we lack. Raises `Misbehaviour`."""
+        """Note which records of the peer's inventory page this node lacks.
+
+        Raises:
+            SessionProtocolError: If the page was not requested, is too long, or makes no progress.
+        """
         asked = self._question
         if not isinstance(asked, InventoryWanted) or (message.log, message.after) != (asked.log, asked.after):
             raise Misbehaviour("it sent an inventory that nobody asked for")
@@ -500,7 +527,7 @@ class Pull:
             for start in range(0, len(message.entries), ENTRY_BYTES)
         ]
         self._lacking = self._book.lacking(message.log, digests)
-        # Records ahead of the peer's frontier are in its inventory, but it does not know of all before them.
+        # The inventory includes records beyond the peer's frontier, where the peer itself may have gaps.
         through = min(message.through, self._unequal[0].number)
         self._page = Segment(message.log, message.after, through)
         self._page_ends_log = not message.more
@@ -536,7 +563,7 @@ class Pull:
                 raise Misbehaviour("a segment has another end than was asked for")
 
     def _close_gaps(self, given: Sequence[Segment]) -> None:
-        """Only the last segment may be unfinished; an answer without any says that nothing is to be had."""
+        """Remove the served ranges. Only the last may be partial; an empty response skips the first gap."""
         last = self._gaps[len(given) - 1] if given else self._gaps[0]
         del self._gaps[: max(1, len(given))]
         if given and given[-1].after < given[-1].through < last.through:
@@ -544,27 +571,26 @@ class Pull:
 
 
 class Misbehaviour(Exception):
-    """The peer broke the rules of the session; the text says which."""
+    """The peer violated the anti-entropy protocol. The message says how."""
 
 
 PASSED_ON = (TOPIC_MEMBERSHIP, TOPIC_CATALOGUE)
-"""The topics in which everybody waits for every record."""
+"""The topics whose records every node needs promptly, so that they are forwarded after a session."""
 
 
 class OpeningDue(Timer, frozen=True):
-    """Nobody was met in time: this node may write without a session."""
+    """Timer after which a node that has found no peer may write without a first session."""
 
 
 class EpidemicDue(Timer, frozen=True):
-    """Hold a session with somebody."""
+    """Timer for the next periodic round of anti-entropy."""
 
 
 class Meetings:
-    """With whom a node holds sessions, and when: at first contact, whenever a neighbour comes back, and periodically.
+    """Starts anti-entropy sessions: on a new link, when a ring neighbor returns, and periodically.
 
-    Sessions are over everything that the book holds.
-
-    Invariant: after a start nothing is written before somebody was met, or nobody was there in time.
+    Sessions cover all topics. Invariant: after a start, the node writes nothing until it has synchronized
+    with a peer or has found none in time.
     """
 
     def __init__(self, setting: Setting, book: RecordBook, sessions: Sessions, writes: Writes) -> None:
@@ -581,39 +607,47 @@ class Meetings:
         self._newcomers: dict[NodeId, None] = {}
 
     def start(self, now: Instant) -> None:
-        """Ask to be woken for the first permission to write and for sessions."""
+        """Set the timers for the first-session timeout and for periodic anti-entropy."""
         alone = len(self._setting.membership.nodes()) <= 1
         self._outbox.wake_in(0.0 if alone else self._config.first_session_wait_s, OpeningDue(), now)
         self._next_epidemic(now)
 
     @hears(OpeningDue)
     def opening_due(self, timer: OpeningDue, late_s: float, now: Instant) -> list[Conclusion]:
-        """After the waiting time, being alone is reason enough to write; somebody present is met first."""
+        """Allow writes, unless a peer is online and no session has completed yet.
+
+        In that case, start one and wait.
+        """
         others = self._setting.others()
         if others and not self._book.writable(TOPIC_CATALOGUE):
             self._outbox.wake_in(self._config.first_session_wait_s, OpeningDue(), now)
             self._meet(self._rng.choice(others), now)
         else:
-            # Whoever was met may be of a version that does not hold all topics, and cannot know a log of them.
+            # The peer may run a version that lacks some topics. It cannot know a log of those, so allow them
+            # too.
             self._book.opened()
         return [BookOpened()]
 
     @hears(EpidemicDue)
     def epidemic_due(self, timer: EpidemicDue, late_s: float, now: Instant) -> list[Conclusion]:
-        """Periodic anti-entropy."""
+        """Start sessions with the chosen peers, schedule the next round, and emit the round's event."""
         self._next_epidemic(now)
         for node in self.partners():
             self._meet(node, now)
         return [RoundBegan()]
 
     def partners(self) -> list[NodeId]:
-        """With whom to hold a session now: dispatchers with random dispatchers, others with one dispatcher or anybody."""
+        """Choose random peers for this round, preferring those that just returned.
+
+        The candidates are the other dispatchers, or all online nodes if there is none. Only a dispatcher
+        chooses more than one.
+        """
         dispatchers = [node for node in self._setting.dispatchers() if node != self._setting.me]
         candidates = dispatchers or self._setting.others()
         count = self._config.sessions_per_interval
         if not self._setting.own.contribution.carries(AgentKind.DISPATCHER):
             count = 1
-        # By lot: where several came back at once, not everybody should meet the same one and nobody the others.
+        # Choose at random, so that several returning nodes are spread evenly over the peers.
         came = [node for node in self._to_meet if node in candidates]
         first = self._rng.sample(came, min(count, len(came)))
         rest = [node for node in candidates if node not in first]
@@ -622,19 +656,21 @@ class Meetings:
 
     @hears(PresenceChanged)
     def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """A neighbour on the rings may be here again."""
+        """Synchronize with ring neighbors that have come online."""
         for change in changes:
             if change.appeared and self._setting.presence.is_near(change.node):
                 self._came(change.node, now)
 
     @hears(PeerAccepted)
     def peer_accepted(self, peer: NodeId, start: int, now: Instant) -> None:
-        """There is a new link. What was sent over it before the other side accepted it was dropped there."""
+        """Synchronize on a new link, since the peer dropped whatever was sent before it accepted the link."""
         self._came(peer, now)
 
     @hears(RecordsMerged)
     def learned(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """A session brought these: whoever was here before the last newcomers lacks them as this node did."""
+        """Forward membership and catalog records from a session to long-online peers, which probably lack
+        them too.
+        """
         if not self._config.pass_on_learned:
             return
         known = [change for change in changes if change.topic in PASSED_ON]
@@ -643,7 +679,7 @@ class Meetings:
         self._writes.pass_on(records, [node for node in self._setting.others() if node not in strangers])
 
     def _came(self, node: NodeId, now: Instant) -> None:
-        """A session finds what either lacks: at once, or at the next round."""
+        """Start a session with `node` now or in the next round, depending on the configuration."""
         if self._config.session_at_contact:
             self._meet(node, now)
         else:

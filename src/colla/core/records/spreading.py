@@ -1,6 +1,6 @@
-"""How what is new reaches the others at once: multicast, and writes that are answered when enough nodes hold them.
+"""Pushes new records to the other nodes by multicast, and completes writes once enough nodes store them.
 
-Whoever misses it gets it in a session.
+A node that misses a push receives the records later through anti-entropy.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from colla.model.rendezvous import nearest
 
 
 class Carried(Message, frozen=True, tag="mc"):
-    """A message of `origin` for the receiver, to be passed on to `recipients`."""
+    """Wraps a multicast message from `origin`. The receiver handles it and forwards it to `recipients`."""
 
     origin: NodeId
     payload: bytes
@@ -36,14 +36,15 @@ class Carried(Message, frozen=True, tag="mc"):
 
 
 class Multicast:
-    """Application-level multicast: a message reaches many nodes, each of which passes it on.
+    """Best-effort, application-level multicast over a random tree.
 
-    Up to `multicast_direct_max` recipients the author sends to each itself. Beyond that every hop splits the list of those
-    whom the message is still for among that many of them. Nothing is repeated or acknowledged here: what a lost message
-    carried comes with the next session, and callers that need certainty ask for an answer.
+    The origin sends directly to at most `multicast_direct_max` nodes. With more recipients, every hop splits
+    the remaining list among that many of them. Nothing is retried or acknowledged: anti-entropy repairs
+    losses, and callers that need certainty request a response.
 
-    Invariants: a recipient is handed the message once; the list gets shorter at every hop, so it ends; a carried message
-    carries no other, since `codec` knows only what may travel so. The origin is a claim: what matters must be signed inside.
+    Invariants: each recipient gets the message at most once. The list shrinks at every hop, so forwarding
+    ends. Envelopes cannot be nested, because `codec` knows only the allowed payloads. The origin is not
+    authenticated, so important payloads must be signed.
     """
 
     MESSAGES: ClassVar[tuple[type[Message], ...]] = (Carried,)
@@ -58,9 +59,12 @@ class Multicast:
         self._codec = codec
 
     def spread(self, payload: Message, recipients: Sequence[NodeId], *, unbarriered: bool = False) -> None:
-        """Send `payload` to every one of `recipients` (this node excepted). `unbarriered` as in `Send`.
+        """Multicast `payload` to all `recipients` except this node.
 
-        Raises `ValueError` when the payload is longer than a frame may be.
+        Args:
+            unbarriered: Send without waiting for earlier disk writes, as in `Send`.
+        Raises:
+            ValueError: If the encoded payload exceeds the frame size.
         """
         others = [node for node in dict.fromkeys(recipients) if node != self._node]
         if others:
@@ -69,7 +73,7 @@ class Multicast:
 
     @hears(Carried)
     def message(self, peer: NodeId, message: Carried, now: Instant) -> list[Conclusion]:
-        """Pass a carried message on; it is heard here as well."""
+        """Forward a multicast to its remaining recipients, and deliver its payload locally."""
         try:
             inner = self._codec.decode(message.payload)
         except ValueError as error:
@@ -82,7 +86,7 @@ class Multicast:
 
     def _pass_on(self, carried: Carried, others: list[NodeId]) -> None:
         if len(others) > self._direct_max:
-            # Whoever stands first in a part passes it on: by lot, so that no node always bears the load.
+            # The first node of each part forwards the message. Shuffle to spread that load.
             self._rng.shuffle(others)
         parts = min(len(others), self._direct_max)
         for part in range(parts):
@@ -98,28 +102,35 @@ class Multicast:
 
 
 class RecordsNews(Message, frozen=True, tag="rn"):
-    """New records, mostly of who sends them, carried by multicast. `ack_wanted`: say `RecordsHeld` to their author."""
+    """Multicasts new records, usually the sender's own.
+
+    `ack_wanted` requests a `RecordsAck` to their author.
+    """
 
     records: tuple[SignedRecord, ...]
     ack_wanted: bool
 
 
 class RecordsHeld(Message, frozen=True, tag="rh"):
-    """I hold these records of your log durably."""
+    """Tells an author that the sender durably stores these records of its log."""
 
     log: LogId
     numbers: tuple[int, ...]
 
 
 class RecordsAwaitDisk(Message, frozen=True, tag="rh.."):
-    """I have these records of your log, and my disk is slow: `RecordsHeld` will follow."""
+    """Tells an author that these records arrived, and that `RecordsAck` will follow after a slow disk
+    write.
+    """
 
     log: LogId
     numbers: tuple[int, ...]
 
 
 class DiskAwaited(Timer, frozen=True):
-    """Say so to the author, unless so many persists are done by now, or it waits no more (boot clock)."""
+    """Timer to send `message` to `author`, unless `persists` disk writes are done or `until_s` (boot clock)
+    has passed.
+    """
 
     author: NodeId
     message: RecordsAwaitDisk
@@ -128,18 +139,23 @@ class DiskAwaited(Timer, frozen=True):
 
 
 class WriteOverdue(Timer, frozen=True):
-    """The asked nodes had time enough: conclude with the copies there are. Stale when concluded."""
+    """Timer that completes a write with the acknowledgments received so far.
+
+    It is stale if the write is complete.
+    """
 
     persist_id: int
 
 
 Then = Callable[[int], None]
-"""What to do when a write is durable on so many nodes, this one included."""
+"""Called when a write completes, with the number of nodes that durably store it, including this one."""
 
 
 class _Pending(msgspec.Struct):
-    """A write that is on its way. `acks`: which of its numbers each other node holds. `awaited`: somebody said lately that it
-    waits for a disk, which is heeded until `until_s` (boot clock).
+    """A write that waits for acknowledgments.
+
+    `acks` has the record numbers that each peer stores. `ack_pending` means that a peer recently reported a
+    slow disk, which extends the wait up to `until_s` (boot clock).
     """
 
     then: Then | None
@@ -159,15 +175,15 @@ class _Pending(msgspec.Struct):
 
 
 class Writes:
-    """The writes of this node, and the answers to those of others.
+    """Writes and replicates this node's records, and acknowledges the writes of other nodes.
 
-    A write is answered when it is durable on min(2, present nodes), and the answer says on how many. The author multicasts its
-    new records; a few recipients are asked to say when they hold them. They answer at once: their `RecordsHeld` leaves only
-    after the records are on their disk, since every `Send` waits for the `Persist` effects before it. Meanwhile they say that
-    they wait for it, and are waited for. Nodes whose disks are full hold nothing, and are not asked.
+    A write completes when it is durable on min(2, online nodes), or after a timeout, and reports the number
+    of copies. The author multicasts the records and asks a few recipients for a `RecordsAck`. That message
+    leaves only after the records are on disk, because every `Send` waits for earlier `Persist` effects. A
+    recipient with a slow disk extends the wait with `RecordsAckPending`. Nodes with full disks are not asked.
 
-    Invariants: every submitted request is concluded exactly once (unless the node ends before); a copy counts only when it is
-    durable, this node's own included; nothing is written before the book may be written to.
+    Invariants: every submitted write completes exactly once, unless the node stops. Only durable copies
+    count, including the local one. Nothing is written before the record set allows it.
     """
 
     def __init__(
@@ -180,7 +196,7 @@ class Writes:
         others: Callable[[], Sequence[NodeId]],
         disk_full: Callable[[NodeId], bool] = lambda node: False,
     ) -> None:
-        """`others` gives the other nodes that are here."""
+        """`others` returns the other online nodes."""
         self._disk_full = disk_full
         self._node = identity.node
         self._config = config
@@ -198,10 +214,14 @@ class Writes:
         then: Then | None = None,
         again: Sequence[Record] = (),
     ) -> None:
-        """Write the items and tell everybody who is here. No items are a write on one node. `again`: see `RecordBook.write`.
+        """Write one record per (key, body) item, and multicast the records to all online nodes.
 
-        Raises `CollaError`: `not_ready` before the book may be written to, `busy` when too many writes are on
-        their way, `too_large` for a body that is.
+        Args:
+            on_done: Called with the number of durable copies. If there are no items, it is called at once
+                with 1.
+            reissued: See `RecordSet.write`.
+        Raises:
+            CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
         if len(self._pending) >= self._config.writes_pending_max:
             raise CollaError("busy", "Too many changes are on their way.", "Try again in a few seconds.")
@@ -229,12 +249,14 @@ class Writes:
         result: Callable[[int], Any],
         now: Instant,
     ) -> None:
-        """Write for a request of the API: it is answered with `result` of the copies there are. Raises as `submit`."""
+        """Write `items` as `submit` does, and then respond to the API request with `result(number of
+        copies)`.
+        """
         self.submit(topic, items, now, lambda copies: self._outbox.put(Answer(request_id, result(copies))))
 
     @hears(RecordsNews)
     def news(self, peer: NodeId, news: RecordsNews, now: Instant) -> None:
-        """News of an author, `peer` being its claimed origin."""
+        """Merge pushed records, and acknowledge them if requested. `peer` is only the claimed origin."""
         if len(news.records) > self._config.multicast_batch_records_max:
             text = "News with too many records was dropped."
             self._outbox.notify("peer_misbehaved", text, node=peer)
@@ -245,14 +267,14 @@ class Writes:
 
     @hears(DiskAwaited)
     def disk_awaited(self, timer: DiskAwaited, late_s: float, now: Instant) -> None:
-        """An acknowledgement may still wait for this node's disk."""
+        """Tell the author to keep waiting if the acknowledgment is still blocked by this node's disk."""
         if self._outbox.persists_done < timer.persists and now.boot_s < timer.until_s:
             self._outbox.send(timer.author, timer.message, unbarriered=True)
             self._outbox.wake_in(self._config.copies_timeout_s / 4, timer, now)
 
     @hears(RecordsAwaitDisk)
     def awaits_disk(self, peer: NodeId, message: RecordsAwaitDisk, now: Instant) -> None:
-        """A node that was asked is about it."""
+        """Extend the wait for the writes that `peer` is still persisting."""
         numbers = message.numbers[: self._config.multicast_batch_records_max]
         for pending in self._pending.values():
             if pending.log == message.log and peer in pending.asked:
@@ -260,7 +282,7 @@ class Writes:
 
     @hears(RecordsHeld)
     def held(self, peer: NodeId, held: RecordsHeld, now: Instant) -> None:
-        """A node that was asked holds records of ours."""
+        """Count the acknowledgment of `peer`, and complete the writes that now have enough copies."""
         for number in held.numbers[: self._config.multicast_batch_records_max]:
             self._book.acknowledged(held.log, number)
         for persist_id, pending in list(self._pending.items()):
@@ -271,7 +293,7 @@ class Writes:
 
     @hears(WriteOverdue)
     def overdue(self, timer: WriteOverdue, late_s: float, now: Instant) -> None:
-        """The nodes asked had time enough: conclude with the copies there are, unless one is on its way to a disk."""
+        """Complete a write with the copies that it has, unless a peer is still persisting it."""
         pending = self._pending.get(timer.persist_id)
         if pending is not None and pending.awaited and now.boot_s < pending.until_s:
             pending.awaited = False
@@ -281,7 +303,7 @@ class Writes:
             self._settle(timer.persist_id, pending)
 
     def pass_on(self, records: Sequence[Record], recipients: Sequence[NodeId]) -> None:
-        """Tell others of records, of whatever authors, that they may lack as this node did."""
+        """Multicast existing records of any author to `recipients`, without requesting acknowledgments."""
         for batch in self._batches(records):
             self._multicast.spread(RecordsNews(batch, False), recipients)
 
@@ -298,7 +320,7 @@ class Writes:
         return [tuple(batch) for batch in batches]
 
     def _acknowledge(self, signed: Sequence[SignedRecord], now: Instant) -> None:
-        """Tell the authors which of the records are held now."""
+        """Send each author an acknowledgment for those of the records that are now stored."""
         held: dict[tuple[NodeId, LogId], list[int]] = {}
         for one in signed:
             record = self._book.holds(one)
@@ -313,14 +335,17 @@ class Writes:
             self._outbox.wake_in(self._config.copies_timeout_s / 4, slow, now)
 
     def _stored(self, outcome: Outcome, now: Instant) -> None:
-        """The records are on this node's disk: only now do the others hear of them."""
+        """Start the acknowledgment timeout.
+
+        The records are now on the local disk, and only now sent to peers.
+        """
         self._outbox.wake_in(self._config.copies_timeout_s, WriteOverdue(outcome.id), now)
         pending = self._pending[outcome.id]
         pending.durable_here = True
         self._settle(outcome.id, pending)
 
     def _settle(self, persist_id: int, pending: _Pending) -> None:
-        """Conclude the write if it is durable here and on enough other nodes, or its time is over."""
+        """Complete the write if it is durable locally and has enough copies or has timed out."""
         enough = pending.copies >= min(self._config.copies_wanted, 1 + len(pending.asked))
         if pending.durable_here and (enough or pending.overdue):
             del self._pending[persist_id]

@@ -1,15 +1,15 @@
-"""One topic as a node holds it: its logs, which of their records are live, and how much of them is kept.
+"""The records of one topic on one node: its logs, which records are live, and how many are retained.
 
-What is held follows from the set of records ever received, in whatever order they came, and from no clock. Two relations say
-which record is the later word on its key. Both are read from what authors *said they knew* (`seen`):
+The stored set is a function of the records ever received, independent of their order and of any clock. Each
+record has a version vector (`seen`) of what its author knew about its key. Two relations follow from it:
 
-- *replaces*, within one log: a record replaces an earlier one of its key that its author had seen, and a tombstone replaces
-  everything earlier about its subject. What is replaced is not kept. The relation is transitive, because a record's `seen`
-  of its own log is below its own number.
-- *dominates*, between logs: a record that had seen another is a later word on the key. Dominated records are kept, since
-  merging cannot judge whether the later word had the authority to be spoken; views judge that.
+- Within a log, a record *supersedes* an earlier one of its key that its author had seen, and a tombstone
+  supersedes all earlier records of its subject. Superseded records are deleted. The relation is transitive,
+  because a record's `seen` entry for its own log is below its own number.
+- Between logs, a record *dominates* one that its author had seen. Dominated records are retained, because
+  only the views can decide whether the later author was authorized.
 
-Of the undominated records of a key the winner is the one with the later stamp, then the higher log id.
+Among a key's undominated records, the later timestamp wins, and then the higher log id.
 """
 
 from __future__ import annotations
@@ -26,18 +26,20 @@ from colla.model.record import Key, Log, Record, Seen, SignedRecord, Stamp, pars
 NUMBER_MAX = 2**53
 WALL_MS_MAX = 2**48
 COUNTER_MAX = 2**32
-"""Bounds of what a record may carry, so that no peer can make arithmetic overflow on another's node."""
+"""Upper limits for record fields, so that a peer cannot cause an arithmetic overflow."""
 TOPIC_CHARS_MAX = 32
 KIND_CHARS_MAX = 32
 SUBJECT_BYTES_MAX = 64
 ENVELOPE_BYTES_MAX = 4096
-"""A payload's length beyond its body: names, key, stamp and the longest `seen`."""
+"""The most bytes that a payload has besides its body: the log, the key, the timestamp and the version
+vector.
+"""
 NAME_BYTES = 16
 DIGEST_BYTES = 16
 NUMBER_BYTES = 8
 ENTRY_BYTES = NUMBER_BYTES + DIGEST_BYTES
 ANY = NUMBER_MAX
-"""As a bound: none."""
+"""A value for a limit that means no limit."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -45,9 +47,9 @@ Validate = Callable[[Record], None]
 
 
 class Topic:
-    """All logs of one topic, and an index by key over them.
+    """All stored logs of one topic, with an index by key.
 
-    `validate` raises `ValueError` for a body that breaks the topic's rules.
+    `validate` raises `ValueError` for a record whose body is invalid in this topic.
     """
 
     def __init__(
@@ -64,10 +66,10 @@ class Topic:
         self.retention = retention
         self.quota = quota
         self.bytes_of: dict[NodeId, int] = {}
-        """What is held of each author."""
+        """The bytes stored for each author."""
         self.bytes_held = 0
         self.shed = False
-        """Whether anything was beyond the quota."""
+        """Whether any record was dropped as over quota."""
         self._tombstone = tombstone
         self._config = config
         self._logs: dict[Log, HeldLog] = {}
@@ -79,16 +81,17 @@ class Topic:
         self._contents: bytes | None = None
 
     def find(self, log: Log) -> HeldLog | None:
+        """Return the stored log, or None if it is unknown."""
         return self._logs.get(log)
 
     def logs(self) -> Sequence[HeldLog]:
-        """All logs, sorted by name."""
+        """Return all stored logs, sorted by name."""
         if len(self._sorted) != len(self._logs):
             self._sorted = tuple(sorted(self._logs.values(), key=lambda held: held.name))
         return self._sorted
 
     def log_of(self, log: Log) -> HeldLog:
-        """The log, made when it is new."""
+        """Return the stored log, creating an empty one if it is new."""
         held = self._logs.get(log)
         if held is None:
             held = self._logs[log] = HeldLog(
@@ -98,34 +101,42 @@ class Topic:
         return held
 
     def has_all_logs(self, node: NodeId) -> bool:
-        """Whether as many logs of that node are held as one may have."""
+        """Return whether `node` already has the maximum number of logs in this topic."""
         return len(self._logs_of.get(node, ())) >= self._config.logs_per_node_max
 
     def subjects_of(self, node: NodeId, like: bytes) -> int:
-        """How many subjects of the family of that one all logs of that node are about, together."""
+        """Return the number of distinct subjects in the logs of `node` that are in the family of
+        `sample_subject`.
+        """
         logs = self._logs_of.get(node, ())
         if len(logs) == 1:
             return len(logs[0].subjects(like))
         return len({subject for held in logs for subject in held.subjects(like)})
 
     def new_subjects(self, node: NodeId, subjects: Sequence[bytes]) -> int:
-        """How many of these no log of that node is about."""
+        """Return how many of the distinct `subjects` appear in no log of `node`."""
         logs = self._logs_of.get(node, ())
         return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
 
     def ends_family(self, log: Log, key: Key) -> bool:
-        """Whether a record of that key would make room in the log: no quota stands in its way."""
+        """Return whether `key` is a tombstone that deletes a subject family from `log`, and so is exempt from
+        quotas.
+        """
         held = self._logs.get(log)
         return key.kind == self._tombstone and held is not None and key.subject in held.family_sizes
 
     def takes(self, log: Log) -> bool:
-        """Whether a record of that log can be held as far as the number of its author's logs goes."""
+        """Return whether the limit on logs per author allows storing `log`, possibly by evicting another."""
         if log in self._logs or not self.has_all_logs(log.node):
             return True
         return not self.quota.earliest_logs and log_name(log) < self._last_of(log.node).name
 
     def make_room(self, log: Log) -> tuple[HeldLog, list[Record]] | None:
-        """The log of the same author that goes for this one, which `takes` lets in, and what it held."""
+        """Evict another log of the same author if `log`, which `accepts_log` allowed, needs its slot.
+
+        Returns:
+            The evicted log and its records, or None if no eviction was needed.
+        """
         if log in self._logs or not self.has_all_logs(log.node):
             return None
         last = self._last_of(log.node)
@@ -143,19 +154,20 @@ class Topic:
         return max(self._logs_of[node], key=lambda held: held.name)
 
     def highest(self, log: LogId) -> int:
-        """The greatest number known of the logs with that id; 0 when there is none."""
+        """Return the highest record number that was stored in a log with this id, or 0 if there is none."""
         return self._highest.get(log, 0)
 
     def add(self, record: Record) -> list[Record] | None:
-        """Hold the record; returns what is held no more, which may be the record itself when it is beyond the quota.
+        """Store a record, and return the records that are dropped as a result.
 
-        None when it is replaced itself: only its number counts.
+        The result includes the record itself if it is over quota. It is None if the record is already
+        superseded, in which case only its number is noted.
         """
         held = self.log_of(record.log)
         if held.replaced(record):
             held.note(record.number)
             return None
-        # One name of a log for all its records: a stream holds many of them, and most of each is its envelope.
+        # Share one `Log` object among all its records to save memory, since a stream has many small ones.
         content = msgspec.structs.replace(record.content, log=held.log)
         record = Record(record.signed, content, record.digest)
         replaced = held.add(record)
@@ -171,25 +183,28 @@ class Topic:
         return replaced
 
     def versions(self, key: Key) -> list[Record]:
-        """Every held record of the key, sorted by (log, number)."""
+        """Return all stored records of `key`, sorted by (log, number)."""
         return sorted(self._by_key.get(key, ()), key=_place)
 
     def keys(self, kind: str) -> tuple[Key, ...]:
-        """All keys of that kind; of a stream none are counted."""
+        """Return all keys of the given kind, sorted.
+
+        Empty for a stream, whose keys are not indexed by kind.
+        """
         return tuple(sorted(self._by_kind.get(kind, ())))
 
     def records(self) -> list[Record]:
-        """Every held record, sorted by (log, number)."""
+        """Return all stored records, sorted by (log, number)."""
         return [record for log in sorted(self._logs) for record in self._logs[log].records()]
 
     def contents(self) -> bytes:
-        """A hash over all held records."""
+        """Return a hash of all stored records."""
         if self._contents is None:
             self._contents = digest(b"".join(held.name + held.hash for held in self.logs() if len(held)))
         return self._contents
 
     def fingerprint(self) -> bytes:
-        """A hash over all held records and all frontiers."""
+        """Return a hash of all stored records and all frontiers."""
         parts = [held.name + held.frontier.to_bytes(8) + held.hash for held in self.logs()]
         return digest(self.name.encode() + b"".join(parts))
 
@@ -208,16 +223,18 @@ class Topic:
 
 
 class HeldLog:
-    """The live records of one log, its frontier, and the numbers that came ahead of it.
+    """The live records of one author's log, with its frontier and the numbers received beyond the frontier.
 
-    `tombstone` is the kind that eliminates its subject, or empty; `retention` makes it the log of a stream.
+    `tombstone` is the record kind that deletes its subject, or "". With `retention`, the log belongs to a
+    stream.
 
     Invariants:
-    - What is held is exactly what no other record of the log ever given to it replaces, but for what is beyond the quota.
-    - Everything live at or below the frontier is held, as far as peers told the truth: a record ahead of a gap is applied at
-      once and moves no frontier.
-    - The last record of a log is always held, so a frontier is never above the greatest number held.
-    - Of a stream nothing at or below the floor is held, and the frontier is never below the floor.
+    - Exactly the received records that no other record of the log supersedes are stored, except for those
+      over quota.
+    - Every live record at or below the frontier is stored, if the peers were honest. A record beyond a gap is
+      applied at once but does not move the frontier.
+    - The last record of a log is always stored, so the frontier never exceeds the highest stored number.
+    - In a stream, no record at or below the floor is stored, and the frontier is never below the floor.
     """
 
     def __init__(
@@ -245,7 +262,7 @@ class HeldLog:
         self._gone: dict[bytes, int] = {}
         self._families: dict[bytes, dict[bytes, None]] = {}
         self.family_sizes: dict[bytes, int] = {}
-        """Bytes held of each family, tombstones aside; none of which there is nothing else."""
+        """The bytes stored in each subject family, excluding tombstones. Empty families are omitted."""
         self._hash: bytes | None = None
 
     def __len__(self) -> int:
@@ -255,29 +272,29 @@ class HeldLog:
         return record_digest in self._records
 
     def record(self, record_digest: bytes) -> Record:
-        """The held record of that digest. Raises `KeyError`."""
+        """Return the stored record with this digest, or raise `KeyError`."""
         return self._records[record_digest]
 
     @property
     def frontier(self) -> int:
-        """Up to where the log is held."""
-        # What is beyond the quota counts as held, but not at the end: nobody could tell others of it.
+        """The record number up to which the log has been received without gaps."""
+        # Records dropped as over quota count as received, except at the end, where no peer could verify them.
         return min(self._complete, self.highest) if self._shed_any else self._complete
 
     @property
     def highest(self) -> int:
-        """The greatest number held; 0 for an empty log."""
+        """The highest stored record number, or 0 for an empty log."""
         return entry_number(self._entries[-1]) if self._entries else 0
 
     @property
     def hash(self) -> bytes:
-        """16 bytes over the numbers and digests of all held records."""
+        """A 16-byte hash of the numbers and digests of all stored records."""
         if self._hash is None:
             self._hash = digest(b"".join(self._entries))[:DIGEST_BYTES]
         return self._hash
 
     def replaced(self, record: Record) -> bool:
-        """Whether something held replaces the record."""
+        """Return whether a stored record or the stream's floor makes `record` obsolete."""
         if self._retention is not None:
             return record.number <= self.floor
         if self._gone.get(self._family(record.key.subject) or record.key.subject, 0) > record.number:
@@ -286,14 +303,16 @@ class HeldLog:
         return any(seen_number(later, self.log.id) >= record.number for later in held)
 
     def rival(self, record: Record) -> bool:
-        """Whether another record with the number of this one is held: the log has two branches."""
+        """Return whether a different record with the same number is stored, which means that the log has
+        forked.
+        """
         same_number = self.stretch(record.number - 1, record.number)
         return any(other.digest != record.digest for other in same_number)
 
     def add(self, record: Record) -> list[Record]:
-        """Hold the record, which is neither held nor replaced; returns what is held no more.
+        """Store a record that is neither stored nor superseded, and return the records that are dropped.
 
-        That is what it replaces, and what is beyond the quota now, which may be the record itself.
+        Those are the records that it supersedes and those now over quota, possibly including itself.
         """
         self.note(record.number)
         if self._retention is not None:
@@ -318,7 +337,7 @@ class HeldLog:
         return gone + self._shed(record.key.subject)
 
     def subjects(self, like: bytes) -> Collection[bytes]:
-        """What records of the log are about, of the family of that subject."""
+        """Return the log's subjects that are in the same family as `sample_subject`."""
         return self._families.get(self._family(like), {})
 
     def _family(self, subject: bytes) -> bytes:
@@ -332,7 +351,7 @@ class HeldLog:
                 del self.family_sizes[family]
 
     def _shed(self, subject: bytes) -> list[Record]:
-        """Hold no more than the quota, now that there is another record about `subject`."""
+        """Drop and return the records that exceed the quota after a record of `subject` was added."""
         about = self._by_subject[subject]
         gone = self._quota.beyond([one for key in about for one in self._by_key[key]])
         for record in gone:
@@ -359,7 +378,7 @@ class HeldLog:
         self._hash = None
 
     def _raise_floor(self, floor: int) -> list[Record]:
-        """Keep nothing up to there; what is kept no more counts as held."""
+        """Drop and return all records up to `floor`. They count as received from now on."""
         self.floor = max(self.floor, floor)
         gone = self.stretch(0, self.floor)
         for old in gone:
@@ -368,7 +387,9 @@ class HeldLog:
         return gone
 
     def note(self, number: int) -> None:
-        """A verified record of that number is applied: move the frontier if it is the next one."""
+        """Note that a verified record with this number was applied, and advance the frontier if it is the
+        next one.
+        """
         if number == self._complete + 1:
             self._complete = number
             self._close_up()
@@ -376,26 +397,29 @@ class HeldLog:
             self._ahead[number] = None
 
     def advance(self, after: int, through: int) -> None:
-        """All live records with `after` < number ≤ `through` were applied: move the frontier.
+        """Advance the frontier, given that all live records with `after` < number ≤ `through` were applied.
 
-        Only as far as the author's own signatures reach: a peer's word alone moves nothing.
+        It moves at most to the highest stored record, so an unsigned claim of a peer cannot move it further.
         """
         through = min(through, self.highest)
         if after <= self._complete:
             self._reach(through)
 
     def stretch(self, after: int, through: int) -> list[Record]:
-        """The held records with `after` < number ≤ `through`, in number order."""
+        """Return the stored records with `after` < number ≤ `through`, in sequence order."""
         first = bisect_left(self._entries, entry_of(after + 1, b""))
         last = bisect_left(self._entries, entry_of(through + 1, b""))
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries[first:last]]
 
     def records(self) -> list[Record]:
-        """All held records in number order."""
+        """Return all stored records in sequence order."""
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
     def page(self, after: int, entries_max: int) -> Page:
-        """At most `entries_max` entries behind `after`, whole numbers only, unless one number fills a page."""
+        """Return at most `entries_max` inventory entries after record number `after`.
+
+        Entries with the same number stay on one page, unless they alone overflow it.
+        """
         first = bisect_left(self._entries, entry_of(after + 1, b""))
         entries = self._entries[first : first + entries_max]
         if first + len(entries) == len(self._entries):
@@ -425,7 +449,7 @@ class HeldLog:
             del self._by_subject[subject], self._families[self._family(subject)][subject]
 
     def _reach(self, through: int) -> None:
-        """Let the frontier stand at `through` at least."""
+        """Advance the frontier to at least `through`."""
         if self._complete < through:
             self._complete = through
             for number in [number for number in self._ahead if number <= through]:
@@ -443,31 +467,37 @@ def _place(record: Record) -> tuple[Log, int, bytes]:
 
 
 class Retention(msgspec.Struct, frozen=True):
-    """How much of each log of a *stream* is kept: of topics whose records never replace each other by key.
+    """The retention limits for each log of a *stream*, a topic whose records never supersede each other by
+    key.
 
-    At most `records_max` records, and `bytes_max` as far as the author is honest. The *floor* of a log is the number up to
-    which its records are kept no more. It is read from the log's own records, and it only rises:
+    A log retains at most `records_max` records and, if its author is honest, at most `bytes_max` bytes. Its
+    *floor* is the number up to which records are dropped. The floor is derived from the log's own records and
+    only rises:
 
-    - every node drops what is `records_max` numbers behind the greatest;
-    - an author drops earlier when its records have grown beyond `bytes_max`, and says so with `seen`: a record of a stream
-      replaces every earlier one that its author claims to have seen of its own log, whatever its key.
+    - Every node drops the records that are `records_max` or more behind the highest number.
+    - An author whose records exceed `bytes_max` drops earlier and signals that in `seen`. In a stream, a
+      record supersedes all records of its own log that it claims to have seen, whatever their keys.
 
-    A record that is dropped could claim nothing beyond its own number, and the one that counts most is always held: so what
-    is held does not depend on the order in which records came. (A bound in bytes that each node applied to what *it* holds
-    would not do: a node with gaps would keep what others dropped, and sessions between them would never end in equality.)
+    A dropped record cannot claim anything beyond its own number, and the record with the highest claim is
+    always retained, so the result is independent of arrival order. A byte limit applied by each node would
+    not converge, because a node with gaps would retain records that others dropped.
     """
 
     records_max: int
     bytes_max: int
 
     def floor(self, newest: Record, highest: int) -> int:
-        """What the record `newest` demands of a log whose greatest number is `highest`, itself included."""
+        """Return the floor that `newest` implies for a log whose highest number, including it, is
+        `highest`.
+        """
         return max(highest - self.records_max, seen_number(newest, newest.log.id))
 
     def claim(self, held: Sequence[Record], body_bytes: int) -> tuple[Seen, ...]:
-        """What the next record of an own log says to have seen, so that with its body no more than `bytes_max` stay.
+        """Return the `seen` value for the next own record that keeps the log within `bytes_max`.
 
-        `held` are the log's records in number order.
+        Args:
+            held: The log's stored records in sequence order.
+            body_bytes: The size of the next record's body.
         """
         size = body_bytes
         for record in reversed(held):
@@ -478,21 +508,22 @@ class Retention(msgspec.Struct, frozen=True):
 
 
 class Quota(msgspec.Struct, frozen=True):
-    """How much of one author's log every node keeps, whoever forwards it (decision 0021).
+    """The limits on one author's records in a topic, which every node enforces alike (decision 0021).
 
-    What is beyond it is not kept, and which records that are follows from the set of records alone: so all nodes drop the same,
-    and sessions end in equality. That needs orders in which nothing that was dropped comes back when more becomes known:
+    Which records exceed the quota depends only on the set of records, so all nodes drop the same ones and
+    anti-entropy converges. The rules ensure that a dropped record never qualifies again:
 
-    - of the *subjects* of a log the lowest so many count. A subject that was ever written always keeps a record, so their
-      number only grows;
-    - of one subject in a log the newest records count, by their numbers. A record replaces all older ones of its key, so
-      what was dropped would have been replaced before what is kept;
-    - of a node's logs in a topic those with the lowest names count; or, with `earliest_logs`, those that came first, here and
-      not everywhere alike: where others' records stand on an author's, no later log may push an earlier one out;
-    - where records never replace each other, numbers end: a log has no record beyond `numbers_max`.
+    - Of a log's subjects, the lowest `subjects_max` are retained. A subject always keeps one record, so their
+      number only grows.
+    - Of a subject's records in a log, the newest `subject_records_max` are retained. A record supersedes all
+      older ones of its key, so the dropped ones would have been superseded first.
+    - Of a node's logs, those with the lowest names are retained. With `earliest_logs`, those that arrived
+      first are retained instead, which may differ between nodes. That suits topics in which other records
+      depend on them.
+    - A log has no record beyond `numbers_max`, which limits topics whose records are never superseded.
 
-    An honest author never gets there: its node refuses to write (`quota_reached`). Only a liar's own records crowd each other
-    out. Sizes have no such order: see `Allowances`.
+    An honest node refuses to write (`quota_reached`) before it reaches a limit, so only a malicious author
+    loses records. Byte limits cannot be made independent of order; see `RecordByteQuotas`.
     """
 
     numbers_max: int = NUMBER_MAX
@@ -501,12 +532,14 @@ class Quota(msgspec.Struct, frozen=True):
     body_bytes_max: int = ANY
     earliest_logs: bool = False
     family_bytes: int = 0
-    """Subjects that agree in so many first bytes are a *family*: `subjects_max` holds for each, and a tombstone whose subject is
-    just these bytes replaces all that is earlier of it. The bytes of such a topic are counted apart from all others.
+    """The length of the prefix that groups subjects into a *family*.
+
+    `subjects_max` applies to each family, and a tombstone whose subject is the prefix supersedes all earlier
+    records of the family. Such a topic's bytes are accounted separately from those of other topics.
     """
 
     def beyond(self, records: Sequence[Record]) -> list[Record]:
-        """Those of the records of one subject in one log that are too many: the oldest."""
+        """Return the oldest of one subject's `records` in one log that exceed `subject_records_max`."""
         if len(records) <= self.subject_records_max:
             return []
         newest_first = sorted(records, key=lambda record: (record.number, record.digest), reverse=True)
@@ -517,17 +550,17 @@ UNBOUNDED = Quota()
 
 
 def subjects_quota(config: QuotaConfig, subjects_max: int) -> Quota:
-    """The quota of a topic whose records replace each other by key."""
+    """Return the quota for a key-value topic with at most `subjects_max` subjects per log."""
     return Quota(subjects_max=subjects_max, subject_records_max=config.subject_records)
 
 
-# Which of the records of one key count: see the module's docstring.
+# Conflict resolution among the records of one key. See the module's docstring.
 
 
 def undominated(records: Sequence[Record]) -> list[Record]:
-    """The records of one key that no other of `records` dominates, the winner first.
+    """Return the records of one key that no other of them dominates, the winner first.
 
-    Only liars can write a circle of records that dominate each other; then all of them are concurrent.
+    Only malicious authors can create a cycle of domination. If no record is left, all count as concurrent.
     """
     if len(records) > 1:
         free = [one for one in records if not any(dominates(other, one) for other in records)]
@@ -536,12 +569,12 @@ def undominated(records: Sequence[Record]) -> list[Record]:
 
 
 def dominates(later: Record, earlier: Record) -> bool:
-    """Whether the author of `later` had seen `earlier`. Both are of one key."""
+    """Return whether the author of `later` had seen `earlier`. Both records must have the same key."""
     return later.digest != earlier.digest and seen_number(later, earlier.log.id) >= earlier.number
 
 
 def seen_number(record: Record, log: LogId) -> int:
-    """Up to which number the author of `record` had seen `log` on this key; 0 when not at all."""
+    """Return the entry for `log` in the record's version vector, or 0 if there is none."""
     for entry in record.seen:
         if entry.log == log:
             return entry.number
@@ -553,7 +586,9 @@ def _rank(record: Record) -> tuple[Stamp, LogId, bytes, int, bytes]:
 
 
 def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
-    """The stamp of an overwrite of `records`: `max(now, seen) + 1`, within the bounds of a stamp."""
+    """Return a hybrid logical timestamp for overwriting `records`: later than theirs, and at least
+    `wall_ms`.
+    """
     wall_ms = min(max(wall_ms, 0), WALL_MS_MAX)
     if not records:
         return Stamp(wall_ms)
@@ -562,11 +597,11 @@ def next_stamp(records: Sequence[Record], wall_ms: int) -> Stamp:
 
 
 def seen_of(records: Sequence[Record], highest: Callable[[LogId], int], entries_max: int) -> tuple[Seen, ...]:
-    """The version vector of all that `records` (every one held of a key) tell their next author.
+    """Return the version vector for a new record that overwrites `records`, all stored versions of one key.
 
-    What a record claims to have seen counts only up to the `highest` number known of that log: otherwise one
-    liar's claim to have seen the future would be handed on by honest authors. When the vector is too long,
-    the undominated records stay in it; those they dominate stay dominated by them.
+    Each inherited entry is capped at the `highest` known number of its log, so that honest authors do not
+    propagate a forged claim about the future. If the vector would exceed `entries_max`, the undominated
+    records take priority, since they still dominate the rest.
     """
     vector: dict[LogId, int] = {}
 
@@ -585,9 +620,12 @@ def seen_of(records: Sequence[Record], highest: Callable[[LogId], int], entries_
 
 
 def parse_shaped(signed: SignedRecord, config: RecordConfig) -> Record:
-    """Decode a record and check lengths, orders and bounds, as every node does: so all agree on which records exist.
+    """Decode a record and check the lengths, order and ranges of its fields, but not its signature or body.
 
-    Its signature is not judged, nor its body, which is for the topic to judge. Raises `ValueError`.
+    All nodes apply the same checks, so they agree on which records exist.
+
+    Raises:
+        ValueError: If the record is malformed or exceeds a limit.
     """
     if len(signed.payload) > config.body_bytes_max + ENVELOPE_BYTES_MAX:
         raise ValueError("the record is too long")
@@ -623,17 +661,18 @@ def _check_seen(record: Record, entries_max: int) -> None:
         before = entry.log
 
 
-# How nodes speak about logs in sessions. Part of the wire format.
+# How anti-entropy messages refer to logs. Part of the wire format.
 
 
 def log_name(log: Log) -> bytes:
-    """The name of a log in summaries: 16 bytes of BLAKE3 over its node, id and topic."""
+    """Return a log's short name: 16 bytes of the BLAKE3 hash of its node, id and topic."""
     return digest(_encoder.encode(log))[:NAME_BYTES]
 
 
 class Frontier(msgspec.Struct, frozen=True, array_like=True):
-    """Everything live of the log `log` (a name) at or below `number` is held. `hash` is over all that is held
-    of the log, or empty where it is not asked for.
+    """States that a node stores all live records up to `number` of the log named `log`.
+
+    `hash` covers all stored records of the log, or is empty if it was not requested.
     """
 
     log: bytes
@@ -642,7 +681,7 @@ class Frontier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
-    """The live records of a log with `after` < number ≤ `through`."""
+    """The range of the log named `log` with `after` < record number ≤ `through`."""
 
     log: bytes
     after: int
@@ -650,16 +689,16 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Segments(msgspec.Struct, frozen=True):
-    """Some segments and all their live records, in number order within each log."""
+    """Log ranges together with all their live records, in sequence order within each log."""
 
     segments: tuple[Segment, ...]
     records: tuple[SignedRecord, ...]
 
 
 class Page(msgspec.Struct, frozen=True):
-    """What is held of a log with `after` < number ≤ `through`: (number, digest) entries of 24 bytes, joined.
+    """One page of a log's inventory up to number `through`, as concatenated 24-byte (number, digest) entries.
 
-    `more` tells that the log goes on behind `through`.
+    `more` says that the log continues after this page.
     """
 
     through: int
@@ -668,10 +707,10 @@ class Page(msgspec.Struct, frozen=True):
 
 
 def entry_of(number: int, record_digest: bytes) -> bytes:
-    """One entry of an inventory: the number (8 bytes, big endian) and the record's digest."""
+    """Encode an inventory entry: the record number as 8 big-endian bytes, followed by the digest."""
     return number.to_bytes(NUMBER_BYTES) + record_digest
 
 
 def entry_number(entry: bytes) -> int:
-    """The number in an entry."""
+    """Return the record number of an encoded inventory entry."""
     return int.from_bytes(entry[:NUMBER_BYTES])

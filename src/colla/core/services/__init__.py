@@ -1,14 +1,15 @@
-"""What happens to a service, in the order in which it happens.
+"""The life cycle of a service. The modules are listed in the order in which they come into play.
 
-    catalogue    a member creates and activates it: records that every node holds (`requests` writes them, `secrets` seals)
-    mastery      each dispatcher knows who masters it, in one struct with one phase
-    election     it lacks a master: whose turn it is to try, and how that dispatcher comes to claim it
-    agreement    dispatchers tell each other of it, and settle who goes on when two do
-    supervision  its master keeps as many replicas as are wanted, where `decision` says
-    executor     a computer is offered a replica, and obeys the service's master
-    replicas     the life of each replica there, and what the computer's owner lets run
-    keeping/     if it keeps data: which computers have them, and which one may write
-    locating     somebody asks where it is, and why
+- `catalog`: a member creates and activates a service, as records that every node stores. `requests` writes
+  them, and `secrets` encrypts secrets.
+- `mastership`: each dispatcher tracks the master of each active service.
+- `election`: dispatchers elect a master for a service that has none.
+- `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.
+- `supervision`: the master maintains the desired number of replicas, on the nodes that `placement` selects.
+- `executor`: a node accepts offers and orders from the service's master.
+- `replicas`: the life cycle of each local replica, within the limits of the node's owner.
+- `discovery`: user agents find out where replicas run, and why.
 
-`dispatcher` composes what masters do. `messages` are all that is said, and `ballots` what makes it count.
+`dispatcher` composes the master's side. `messages` defines the wire messages, and `ballots` fences old
+masters. Volumes are in `colla.core.volumes`.
 """

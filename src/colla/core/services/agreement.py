@@ -1,12 +1,16 @@
-"""How dispatchers agree who masters what: claims, mastership, the knowledge of secondaries, hand-overs, gossip.
+"""The protocol by which dispatchers agree on masters: claims, state for secondaries, handover and gossip.
 
-Whoever begins to master a service tells all present dispatchers. When two masters meet, only the one with the lower ballot decides:
-it goes on by a ballot above the other's (more ready replicas win, then proximity), or steps down; so never both yield. Gossip
-of a higher ballot leads to a question, and to nothing else. Where a dispatcher or an executor *refuses* this master for one, its node
-is asked as well, and it is overcome when nobody masters by it any more; an excessive one is believed from its own node only.
+A new master announces its claim to all online dispatchers. When two masters meet, only the one with the lower
+ballot decides: it either continues with a ballot above the other's (more ready replicas win, then proximity)
+or steps down. This way, both never yield at once.
 
-Mastership costs messages per pair of nodes, not per service. Secondaries are told what the master knows on every change. Every
-`gossip_interval_s` two random dispatchers compare what they know, which repairs lost claims.
+A higher ballot learned through gossip only triggers a query. If a dispatcher or an executor rejects this
+master because of a higher ballot, that ballot's node is queried too, and the ballot is outbid once no node
+masters the service with it. An excessive ballot is believed only when it comes from its own node.
+
+Periodic traffic grows with the number of node pairs, not services. Secondaries receive the master's state on
+every change. Every `gossip_interval_s`, two random dispatchers compare their known masters, which repairs
+lost claims.
 """
 
 from __future__ import annotations
@@ -37,11 +41,11 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot
 
 MEETING_INTERVAL_S = 1.0
-"""A master tells another one of itself no more often than this (per service)."""
+"""The minimum interval, in seconds and per service, between claims sent to a competing master."""
 
 
 class Agreement:
-    """See the module's docstring."""
+    """Exchanges claims, secondary state, handovers and gossip with other dispatchers."""
 
     def __init__(
         self,
@@ -58,16 +62,18 @@ class Agreement:
         self._told: dict[NodeId, bytes] = {}
         self._heard: dict[NodeId, tuple[bytes, tuple[MasteryEntry, ...]]] = {}
 
-    # This node's masteries.
+    # Services that this node masters.
 
     def tell_all(self, mastery: Mastery, now: Instant) -> None:
-        """This node masters the service by this ballot now."""
+        """Choose secondaries, and announce this node's new ballot to all dispatchers allowed for the
+        service.
+        """
         self._choose_secondaries(mastery, now)
         for node in self._setting.dispatchers_for(mastery.service):
             self._send_claim(node, mastery, now)
 
     def presence_changed(self, appeared: Sequence[NodeId], now: Instant) -> None:
-        """Somebody came or went: choose secondaries anew, and tell dispatchers that came what this node masters."""
+        """Choose secondaries again, and send this node's masterships to dispatchers that just came online."""
         for mastery in self._masteries.mine.values():
             self._choose_secondaries(mastery, now)
         dispatchers = self._setting.dispatchers()
@@ -76,7 +82,7 @@ class Agreement:
                 self._send_mine(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Tell secondaries what changed since they were told last."""
+        """Send the master's state to the secondaries of each service whose state has changed."""
         for mastery in self._masteries.mine.values():
             replicas = tuple(mastery.replicas[node].replica for node in sorted(mastery.replicas))
             if mastery.shown != replicas:
@@ -88,7 +94,9 @@ class Agreement:
                     self._send_knowledge(node, mastery, now)
 
     def interval(self, now: Instant) -> None:
-        """Tell every secondary's node which services this node still masters; hand over to heirs."""
+        """Send each secondary the services that this node still masters, and start any handovers that are
+        due.
+        """
         shared: dict[NodeId, list[MasteryEntry]] = {node: [] for node in self._told}
         for mastery in self._masteries.mine.values():
             for node in mastery.secondaries:
@@ -103,27 +111,27 @@ class Agreement:
                 self._hand_over(heir, mastery, self._setting.catalogue.fingerprint(), now)
 
     def resign(self, now: Instant) -> None:
-        """This node is about to stop: its secondaries should not have to notice."""
+        """Hand each mastered service over to its first secondary, so that no failure detection is needed."""
         for mastery in self._masteries.mine.values():
             if mastery.secondaries:
                 self._hand_over(mastery.secondaries[0], mastery, b"", now)
 
     def gossip(self, now: Instant) -> None:
-        """Compare with a random dispatcher who masters what."""
+        """Send a digest of the known masters to a random dispatcher for comparison."""
         others = [node for node in self._setting.dispatchers() if node != self._setting.me]
         if others:
             peer = self._setting.rng.choice(others)
             self._send(peer, MasterSummary(digest_of(self._entries(peer))))
 
     def clear(self) -> None:
-        """All that was told and heard is stale."""
+        """Forget which mastership lists were sent to and received from peers."""
         self._told.clear()
         self._heard.clear()
 
-    # Two masters.
+    # Conflicts between two masters.
 
     def claim(self, peer: NodeId, message: Claim, now: Instant) -> None:
-        """Another dispatcher masters the service, so it says."""
+        """Handle another dispatcher's claim to master a service."""
         counts = self._setting.hears_me(peer, now) and message.ballot.node == peer
         mine = self._masteries.mine.get(message.service)
         entitled = self._setting.may_master(message.service, peer)
@@ -142,7 +150,9 @@ class Agreement:
         self._send(peer, answer)
 
     def claim_answered(self, peer: NodeId, message: ClaimAnswer, now: Instant) -> None:
-        """A dispatcher heard my claim: was it counted, and does it know better?"""
+        """Handle the response to this node's claim: repeat an uncounted claim, or outbid an abandoned
+        ballot.
+        """
         mine = self._masteries.mine.get(message.service)
         if mine is None:
             return
@@ -156,16 +166,20 @@ class Agreement:
             self._candidacies.claim_above(mine, message.ballot)
 
     def known_higher(self, entries: Sequence[tuple[ServiceId, Ballot]], now: Instant) -> None:
-        """Somebody knows of these ballots. Does one of them rule a service that this node masters, and who is it?"""
+        """Handle ballots reported by a peer that may outrank this node's mastership.
+
+        This node outbids such a ballot if its owner no longer masters the service, and otherwise sends its
+        own claim to that owner.
+        """
         for service, ballot in entries:
             mine = self._masteries.mine.get(service)
             if mine is not None and self._overcomes(mine, ballot, now):
                 self._candidacies.claim_above(mine, ballot)
 
     def obeyed(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """An executor obeys this ballot. Is it higher, step down, and do not reclaim on one's own. Returns whether that happened.
+        """Step down if an executor follows a higher ballot, and return whether this node stepped down.
 
-        Unless who claimed that ballot has said that it masters nothing, or may not.
+        This node does not step down if that ballot's node has denied being master or is not authorized.
         """
         mine = self._masteries.mine.get(service)
         if mine is None or ballot.excessive or not mine.ballot < ballot < mine.beyond:
@@ -179,7 +193,10 @@ class Agreement:
         return True
 
     def _meet(self, peer: NodeId, message: Claim, mine: Mastery, now: Instant) -> None:
-        """Two masters: more ready replicas win, then proximity. Who has the lower ballot decides."""
+        """Resolve a conflict with another master. More ready replicas win, then proximity.
+
+        The master with the lower ballot makes the decision.
+        """
         if message.ballot <= mine.ballot:
             self._send_claim(peer, mine, now)
             return
@@ -195,7 +212,9 @@ class Agreement:
         self._yield(mine, peer, f"{self._setting.name(peer)} masters it", now)
 
     def _overcomes(self, mine: Mastery, ballot: Ballot, now: Instant, *, rules_no_more: bool = False) -> bool:
-        """Whether to go on by a ballot above this one: when it is higher, and nobody masters by it any more."""
+        """Return whether to claim above `ballot`, because it is higher and no node masters with it
+        anymore.
+        """
         if ballot.excessive or not mine.ballot < ballot < mine.beyond:
             return False
         other = ballot.node
@@ -211,19 +230,19 @@ class Agreement:
         return False
 
     def _yield(self, mine: Mastery, successor: NodeId, why: str, now: Instant) -> None:
-        """Another masters the service: it is told where there are replicas that this node had started."""
+        """Step down, and tell the new master on which nodes this node started replicas."""
         self.bequeath(mine.service, successor, mine.placed(), now)
         self._masteries.step_down(mine, why, now)
 
-    # What other masters and dispatchers tell.
+    # Messages from other masters and dispatchers.
 
     def query(self, peer: NodeId, message: MasterQuery, now: Instant) -> None:
-        """A dispatcher asks whether I heard the service's master."""
+        """Tell a dispatcher how long ago this node last had contact with the service's master."""
         mastery = self._masteries.of(message.service)
         heard_age_s = -1.0
         if mastery is not None and mastery.is_mine:
             heard_age_s = 0.0
-            # Who asks may still take itself for a secondary, and me for silent.
+            # The peer may still consider itself a secondary and this node silent.
             self._send_knowledge(peer, mastery, now)
         elif mastery is not None:
             heard_age_s = self._masteries.master_silence_s(mastery, peer, now)
@@ -231,7 +250,11 @@ class Agreement:
         self._send(peer, MasterAnswer(message.service, ballot, heard_age_s))
 
     def mastership(self, peer: NodeId, message: Mastership, now: Instant) -> list[ServiceId]:
-        """A master's node tells which services it masters, me being secondary. Returns the services to review."""
+        """Handle a master's periodic list of the services for which this node is a secondary.
+
+        Returns:
+            The services that the master has released, which may need an election.
+        """
         before_digest, before = self._heard.get(peer, (b"", ()))
         entries = message.entries
         unknown = not self._setting.hears_me(peer, now)
@@ -251,13 +274,13 @@ class Agreement:
             for e in before
             if e.service not in listed and self._masteries.released(e.service, e.ballot, now)
         ]
-        # Without heartbeats nothing else would prove to the two that they hear each other.
+        # Without heartbeats, this response is the only liveness proof between the two nodes.
         if wants or refused or not self._setting.config.presence.heartbeats:
             self._send(peer, MastershipAnswer(False, tuple(wants), tuple(refused)))
         return [entry.service for entry in released]
 
     def mastership_answered(self, peer: NodeId, message: MastershipAnswer, now: Instant) -> None:
-        """A secondary misses something, or knows higher ballots."""
+        """Handle a secondary's report that it lacks state or knows higher ballots."""
         mine = self._masteries.mine
         if message.unknown:
             self._told.pop(peer, None)
@@ -269,7 +292,7 @@ class Agreement:
         self.known_higher([(entry.service, entry.ballot) for entry in self._of(peer, message.refused)], now)
 
     def knowledge(self, peer: NodeId, message: MasterKnowledge, now: Instant) -> None:
-        """A master tells what it knows."""
+        """Store the state that a master sent to this node as its secondary."""
         if message.ballot.node != peer or message.service in self._masteries.mine:
             return
         if self._setting.hears_me(peer, now):
@@ -278,7 +301,7 @@ class Agreement:
             self._ask_knowledge(peer, [message.service], now)
 
     def summary(self, peer: NodeId, message: MasterSummary, now: Instant) -> None:
-        """A dispatcher compares: when we differ, tell it all that is known here."""
+        """Compare a gossip digest with the local one, and send the known masters if they differ."""
         entries = self._entries(peer)
         if message.digest == digest_of(entries):
             return
@@ -289,7 +312,7 @@ class Agreement:
         self._send(peer, MasterDelta(chosen, False, True))
 
     def delta(self, peer: NodeId, message: MasterDelta, now: Instant) -> list[ServiceId]:
-        """What another dispatcher knows. Returns the services to review."""
+        """Merge the masters that another dispatcher knows, and return the services to review."""
         if message.mine and not self._setting.hears_me(peer, now):
             self._send(peer, MasterSummary(b""))
             return []
@@ -305,14 +328,14 @@ class Agreement:
                     self._send_claim(peer, mine, now)
             elif mine is not None:
                 if known < entry.ballot < mine.beyond:
-                    # Its answer says whether it refuses this master.
+                    # The response will show whether the peer rejects this master.
                     self._send_claim(peer, mine, now)
             elif self._note(peer, message, entry, now):
                 touched.append(service)
                 mastery = self._masteries.of(service) if message.mine else None
                 secondary = mastery is not None and self._masteries.is_secondary(mastery)
                 if mastery is not None and secondary and self._is_outdated(mastery, entry):
-                    # Perhaps it is none any more: what the master told while this node was away is lost.
+                    # This node may no longer be a secondary, because it missed updates while it was offline.
                     wants.append(service)
         if wants:
             self._ask_knowledge(peer, wants, now)
@@ -334,18 +357,18 @@ class Agreement:
         return news
 
     def _question(self, service: ServiceId, node: NodeId) -> None:
-        """Others say that it masters the service: if it does, it answers with its claim."""
+        """Ask a node that others report as master to confirm. If it is master, it responds with its state."""
         if node != self._setting.me and node in self._setting.dispatchers_for(service):
             self._send(node, MasterQuery(service))
 
     def _of(self, peer: NodeId, entries: Sequence[MasteryEntry]) -> list[MasteryEntry]:
-        """Those about services in which the sender has a say."""
+        """Return the entries for the services that `peer` is authorized to master."""
         return [entry for entry in entries if self._setting.may_master(entry.service, peer)]
 
     def _compare(
         self, peer: NodeId, entries: Sequence[MasteryEntry], now: Instant
     ) -> tuple[list[ServiceId], list[MasteryEntry]]:
-        """Which knowledge is missing here, and of which services a higher ballot is known."""
+        """Return the services whose state this node lacks, and those for which it knows a higher ballot."""
         wants: list[ServiceId] = []
         refused: list[MasteryEntry] = []
         for entry in self._of(peer, entries):
@@ -361,13 +384,13 @@ class Agreement:
         return wants, refused
 
     def _is_outdated(self, mastery: Mastery, entry: MasteryEntry) -> bool:
-        """Whether the master has not told this node yet what it knows now."""
+        """Return whether this node lacks the master's latest state revision."""
         return mastery.knowledge is None or mastery.knowledge.revision != entry.revision
 
-    # Handing over.
+    # Handover.
 
     def handed_over(self, peer: NodeId, message: HandOver, now: Instant) -> Mastery | None:
-        """A master hands a service over. Returns what to claim, if anything."""
+        """Validate a master's handover request, and return the mastership to claim, or None to ignore it."""
         mastery = self._masteries.of(message.service)
         if (
             mastery is not None
@@ -383,12 +406,15 @@ class Agreement:
     def bequeath(
         self, service: ServiceId, successor: NodeId, nodes: tuple[NodeId, ...], now: Instant
     ) -> None:
-        """This node masters the service no more: tell who does on which nodes there are replicas that it started."""
+        """Tell the service's new master on which `nodes` this node started replicas while it was master."""
         if nodes and successor not in (NOBODY, self._setting.me):
             self._send(successor, Bequest(service, nodes))
 
     def bequest(self, peer: NodeId, message: Bequest, now: Instant) -> tuple[NodeId, ...]:
-        """Nodes with replicas of a service that this node masters; for another's service, its master is told, once."""
+        """Return the hinted nodes if this node masters the service.
+
+        Otherwise forward the hint to the master, once.
+        """
         master = self._masteries.master(message.service, now)
         if master == self._setting.me:
             return message.nodes
@@ -409,12 +435,14 @@ class Agreement:
             self._send_knowledge(node, mastery, now)
 
     def _ballot(self, service: ServiceId) -> Ballot:
-        """The highest one known here."""
+        """Return the highest ballot known for the service."""
         mastery = self._masteries.of(service)
         return mastery.ballot if mastery is not None else NO_BALLOT
 
     def _entries(self, peer: NodeId) -> list[MasteryEntry]:
-        """Every active service that both this node and the other may master, with its master's ballot as claimed here, sorted."""
+        """Return the confirmed ballot of each active service that both nodes may master, sorted by
+        service.
+        """
         entries = []
         for mastery in self._masteries.all():
             if not self._setting.may_master(mastery.service, peer):

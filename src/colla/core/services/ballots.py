@@ -1,4 +1,4 @@
-"""What a ballot is measured by: none counts that is below one that counted before; and what ends one that is a lie."""
+"""Durable ballot floors that fence old masters, and recovery from excessively high (Byzantine) ballots."""
 
 from __future__ import annotations
 
@@ -22,25 +22,26 @@ _decoder = msgspec.msgpack.Decoder(Ballot)
 
 
 class BallotFloors:
-    """The highest ballot per service that this node claimed, or obeyed: kept on disk before it has any effect.
+    """The highest ballot per service that this node has claimed or followed, persisted before it takes
+    effect.
 
     Transitions of one service's floor:
 
-        -        raise_to         -> pledged  persist asked
+        -        raise_to         -> pledged  the write is requested
         pledged  Persisted        -> obeyed
         pledged  raise_to higher  -> pledged
         obeyed   raise_to higher  -> pledged
-        pledged  forget           -> -        the service is eliminated: its id is never used again
+        pledged  forget           -> -        the service is removed, and its id is never reused
         obeyed   forget           -> -
 
-    Invariant: `pledged` and `obeyed` never decrease, also over restarts (but see `void_from`). A restarted master holds no mastership; what
-    it finds here is only a floor.
+    Invariant: `promised` and `durable_ballot` never decrease, even across restarts, except through
+    `discard_from`. A restarted master is no longer master; its stored ballot is only a lower bound.
 
-    `prefix` names the cells of one purpose (`claimed-ballot/…`, `obeyed-ballot/…`).
+    `prefix` is the name prefix of the local entries for one purpose (`claimed-ballot/` or `obeyed-ballot/`).
     """
 
     def __init__(self, prefix: str, durable: Durable) -> None:
-        """Raises `ValueError` when a cell is corrupt."""
+        """Load the floors from disk. Raises `ValueError` if a stored entry is corrupt."""
         self._prefix = prefix
         self._pledged: dict[ServiceId, Ballot] = {}
         self._obeyed: dict[ServiceId, Ballot] = {}
@@ -54,17 +55,19 @@ class BallotFloors:
                 self._pledged[service] = self._obeyed[service] = ballot
 
     def pledged(self, service: ServiceId) -> Ballot:
-        """The highest ballot that is on disk or on its way there: nothing lower may be accepted."""
+        """Return the highest ballot that is on disk or being written. No lower ballot may be accepted."""
         return self._pledged.get(service, NO_BALLOT)
 
     def obeyed(self, service: ServiceId) -> Ballot:
-        """The highest ballot that is on disk."""
+        """Return the highest ballot for the service that is on disk."""
         return self._obeyed.get(service, NO_BALLOT)
 
     def raise_to(self, service: ServiceId, ballot: Ballot) -> Write | None:
-        """Pledge to a ballot that is not lower than the pledge.
+        """Raise the service's floor to `ballot`.
 
-        Returns what to persist; call `persisted` when it is. None: it is on disk already, or on its way.
+        Returns:
+            The write to persist, after which the caller must call `mark_persisted`. None if the floor is
+            already at least that high.
         """
         if ballot <= self.pledged(service):
             return None
@@ -72,25 +75,32 @@ class BallotFloors:
         return StoreCell(self._cell(service), _encoder.encode(ballot))
 
     def persisted(self, service: ServiceId, ballot: Ballot) -> None:
-        """The write of `raise_to` is durable. Nothing, when the service was forgotten meanwhile."""
+        """Record that the write from `raise_to` is durable.
+
+        Does nothing if the service was forgotten since.
+        """
         if service in self._pledged:
             self._obeyed[service] = max(ballot, self.obeyed(service))
 
     def void_from(self, service: ServiceId, beyond: Ballot) -> None:
-        """Nothing counts as high: who had signed that activation, or claimed that ballot, has no say any more. Its floor is overwritten by the next."""
+        """Discard the service's floor if it is at or above `beyond`.
+
+        This is used when the signer of that activation, or the claimer of that ballot, has lost
+        authorization. The next floor overwrites the stored entry.
+        """
         if self.pledged(service) >= beyond:
             del self._pledged[service]
             self._obeyed.pop(service, None)
 
     def forget(self, service: ServiceId) -> Write | None:
-        """The service is eliminated. Returns what to persist, if anything."""
+        """Drop the floor of a removed service, and return the write to persist, if any."""
         self._obeyed.pop(service, None)
         if self._pledged.pop(service, None) is None:
             return None
         return DropCell(self._cell(service))
 
     def services(self) -> list[ServiceId]:
-        """All services with a floor, sorted."""
+        """Return all services that have a floor, sorted."""
         return sorted(self._pledged)
 
     def _cell(self, service: ServiceId) -> str:
@@ -98,12 +108,18 @@ class BallotFloors:
 
 
 def is_void(setting: Setting, service: ServiceId, ballot: Ballot) -> bool:
-    """Whether it is no floor any more. Whose node may not master the service rules by no ballot; but ordinary ones can be outbid."""
+    """Return whether the ballot is excessive and its node may not master the service, so it can be discarded.
+
+    An ordinary ballot of an unauthorized node stays a floor, because other nodes can outbid it.
+    """
     return ballot.excessive and not setting.may_master(service, ballot.node)
 
 
 def tell_excessive(setting: Setting, service: ServiceId, ballot: Ballot) -> None:
-    """Its own node claimed this ballot here: if only a new activation can outrank it, tell some who may sign one."""
+    """If only a new activation can outrank the ballot, notify some nodes that may reactivate the service.
+
+    The ballot's own node must have claimed it directly to this node.
+    """
     known = setting.catalogue.service(service) if ballot.excessive else None
     if known is None or not known.active or known.epoch != ballot.epoch or is_void(setting, service, ballot):
         return
@@ -119,9 +135,10 @@ def _may_activate(setting: Setting, service: Service, node: NodeId) -> bool:
 
 
 class Reactivation:
-    """Activates a service anew, unasked, when its terms are used up, and tells the group by whom.
+    """Automatically reactivates a service whose ballot terms a Byzantine node has exhausted.
 
-    A part of every node. It believes only computers that could have claimed such a term themselves, and names them too.
+    It runs on every node. It accepts reports only from nodes that could have claimed such a term themselves,
+    and the resulting event names both the claimer and the reporter.
     """
 
     def __init__(self, setting: Setting, catalogue: Catalogue, writes: Writes) -> None:
@@ -132,7 +149,10 @@ class Reactivation:
 
     @hears(ExcessiveBallot)
     def told(self, peer: NodeId, message: ExcessiveBallot, now: Instant) -> None:
-        """It is told again until the service has another epoch."""
+        """Reactivate the service if the report is credible.
+
+        The reporter repeats it until the epoch changes.
+        """
         setting, ballot = self._setting, message.ballot
         service = self._catalogue.service(message.service)
         since_s = now.boot_s - setting.config.election.reactivate_interval_s
@@ -158,7 +178,8 @@ class Reactivation:
         setting = self._setting
         if not (service.active and ballot.excessive and ballot.epoch == service.epoch):
             return False
-        # An owner could else make administrators write about any number of its services, at the cost of their quotas.
+        # Otherwise an owner could use up the administrators' quotas by making them write about any number of
+        # its services.
         whose = setting.membership.owner_of
         if whose(setting.me) != service.owner and service.owner in (whose(peer), whose(ballot.node)):
             return False

@@ -1,13 +1,25 @@
-"""The existing services, as their records and the membership say.
+"""The service catalog, derived from the catalog records and the membership.
 
-What is wanted of a service is spread over keys of one subject, its id, so that concurrent changes of different matters do not meet:
-`spec` (what it is), `before` (what it was until its last update), `wanted` (active, or not, or in the bin),
-`replicas` (how many), `adopted` (whose it is now), `delegates` (who else may change
-it), `runs_on` (whose computers may run it), `origin` (where its data begin), `gone` (the tombstone, without a body); and one key for each `secret`, with its name behind
-the id. The bodies are part of the storage and wire format; those of other kinds are kept and forwarded, whatever they hold.
+A service's desired state is split over several record keys that share its id as subject, so that concurrent
+changes to different aspects do not conflict:
 
-The id is a hash over the owner's key and 16 random bytes, which every specification carries: so nobody can take a service over by
-writing a specification in its name. Which records count is judged when the catalogue is read, never when records are merged.
+- `spec`: the specification.
+- `before`: the specification before the last update, for rollback.
+- `wanted`: whether the service is active, inactive or in the trash.
+- `replicas`: the desired number of replicas.
+- `adopted`: the current owner, after a transfer.
+- `delegates`: the other members who may change the service.
+- `runs_on`: the nodes that may run it.
+- `origin`: the node on which its volume is bootstrapped.
+- `gone`: the tombstone, which has no body.
+- `secret`: one key per secret, with the secret's name appended to the id.
+
+The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
+unchecked.
+
+A service id is a hash of the creator's key and 16 random bytes that every specification carries, so nobody
+can take a service over by writing a specification for its id. Authorization is checked when the catalog is
+read, never when records are merged.
 """
 
 from __future__ import annotations
@@ -64,15 +76,16 @@ FRONTIERS_MAX = 1024
 REVISION_MAX = 2**31
 PAST_MAX = 64
 KEYS_MAX = 64
-"""Computers for which the key of one secret is wrapped."""
+"""The most nodes for which one secret's content key is wrapped."""
 VERSION_MAX = 2**53
 BINNED_MS_MAX = 2**47
 
 
 class Specified(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `spec` and `before`. `claimed` is the stamp with which the name was first claimed; None: this record's.
+    """The body of `spec` and `before` records.
 
-    The specification's `runs_on` is empty here: `runs_on` records say it.
+    `claimed` is the stamp at which the service first claimed its name, or None for this record's own stamp.
+    The specification's `runs_on` is empty here, because `runs_on` records define it.
     """
 
     nonce: bytes
@@ -81,7 +94,7 @@ class Specified(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `wanted`. `epoch` is one higher in every activation than anywhere before."""
+    """The body of a `wanted` record. Each activation sets `epoch` one higher than any earlier record."""
 
     active: bool
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -89,7 +102,7 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Replicas(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `replicas`."""
+    """The body of a `replicas` record: the desired number of replicas."""
 
     count: int
 
@@ -105,30 +118,36 @@ Frontiers = tuple[
 
 
 class Entrusted(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `runs_on`: whose computers may run the service. It counts from the owner only."""
+    """The body of a `runs_on` record: the nodes that may run the service. Only the owner may write it."""
 
     runs_on: RunsOn
     frontiers: Annotated[Frontiers, Meta(max_length=FRONTIERS_MAX)] = ()
-    """How far its program's names counted when this was said: see `Service.frontiers`."""
+    """How far the service's object names were valid in each log when this record was written.
+
+    See `Service.frontiers`.
+    """
 
 
 class Adopted(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `adopted`: the service is that member's now, and `entrusted` holds until he says otherwise."""
+    """The body of an `adopted` record: the new owner, and the allowed nodes until that owner changes them."""
 
     owner: _Member
     entrusted: Entrusted
 
 
 class Delegates(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `delegates`: these members may change the service as its owner may."""
+    """The body of a `delegates` record: the members who may change the service like its owner."""
 
     members: Annotated[tuple[_Member, ...], Meta(max_length=DELEGATES_MAX)]
 
 
 class SecretBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `secret`. `sealed` is the value under a content key of its own (empty: the secret was taken away); `keys`
-    is that key, wrapped. `revision` grows with each change of the secret, so that the versions of a service do.
-    `past` are the newest acts of the membership that its author knew.
+    """The body of a `secret` record.
+
+    `ciphertext` is the value, encrypted with its own content key, and is empty if the secret was removed.
+    `keys` holds that content key, wrapped for each reader. `revision` grows with each change, which also
+    raises the service's version. `membership_heads` are the latest membership operations that the author
+    knew.
     """
 
     revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
@@ -139,7 +158,7 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
 
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
 decode_spec = msgspec.msgpack.Decoder(Specified).decode
-"""Raises `ValueError`, as do the others."""
+"""Like the other decoders below, this raises `ValueError` for a malformed body."""
 decode_wanted = msgspec.msgpack.Decoder(Wanted).decode
 decode_replicas = msgspec.msgpack.Decoder(Replicas).decode
 decode_adopted = msgspec.msgpack.Decoder(Adopted).decode
@@ -150,23 +169,23 @@ decode_secret = msgspec.msgpack.Decoder(SecretBody).decode
 
 
 def new_service_id(rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
-    """A fresh id for a service of `owner`, and the random bytes that prove it."""
+    """Return a new service id for `owner`, and the random nonce from which it is derived."""
     nonce = rng.randbytes(RANDOM_ID_BYTES)
     return service_id(owner, nonce), nonce
 
 
 def service_id(owner: MemberId, nonce: bytes) -> ServiceId:
-    """The id of the service of `owner` with these random bytes."""
+    """Return the service id derived from the owner's key and the nonce."""
     return ServiceId(digest(owner + nonce)[:RANDOM_ID_BYTES])
 
 
 def secret_key(service: ServiceId, name: str) -> Key:
-    """The key of a service's secret."""
+    """Return the record key of a service's secret."""
     return Key(KIND_SECRET, service + name.encode())
 
 
 def secret_of(key: Key) -> tuple[ServiceId, str]:
-    """The service and the name. Raises `ValueError` when the subject is malformed."""
+    """Return the service id and secret name in a record key. Raises `ValueError` if the key is malformed."""
     service, name = key.subject[:RANDOM_ID_BYTES], key.subject[RANDOM_ID_BYTES:].decode()
     try:
         return ServiceId(service), check_secret_name(name)
@@ -175,7 +194,7 @@ def secret_of(key: Key) -> tuple[ServiceId, str]:
 
 
 def check_record(record: Record) -> None:
-    """Whether the record may be held: raises `ValueError` when a body of a known kind breaks a rule."""
+    """Validate a catalog record. Raises `ValueError` if it has a known kind and an invalid body."""
     kind, subject, body = record.key.kind, record.key.subject, record.body
     if kind == KIND_SECRET:
         check_secret(record)
@@ -203,7 +222,11 @@ def check_record(record: Record) -> None:
 
 
 def check_specification(specification: SignedSpecification) -> None:
-    """Raises `CollaError` (`bad_name`, `bad_specification`) saying what cannot be."""
+    """Validate a service specification.
+
+    Raises:
+        CollaError: `bad_name` or `bad_specification`.
+    """
     check_name("service", specification.name)
     faults = {
         "its owner is no member's key": len(specification.owner) != KEY_BYTES,
@@ -217,7 +240,7 @@ def check_specification(specification: SignedSpecification) -> None:
         if is_so:
             raise _bad_specification(fault)
     try:
-        # The bounds stand at the fields: what was decoded keeps them, what was made here may not.
+        # msgspec checks field constraints only when decoding, so round-trip a locally built specification.
         _decode_specification(encode_body(specification))
     except (msgspec.MsgspecError, OverflowError) as error:
         raise _bad_specification(str(error)) from None
@@ -237,7 +260,7 @@ def _check_spec(body: Specified, service: ServiceId) -> None:
 
 
 def check_secret(record: Record) -> None:
-    """Whether a record of the kind may be held. Raises `ValueError`."""
+    """Validate a `secret` record. Raises `ValueError` if its key or body is malformed."""
     secret_of(record.key)
     body = decode_secret(record.body)
     if not body.sealed and body.keys:
@@ -246,11 +269,13 @@ def check_secret(record: Record) -> None:
         raise ValueError("what is sealed is too short")
 
 
-# Whose records count.
+# Authorization.
 
 
 def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) -> bool:
-    """Whether `member` may change what one of `owners` offers: it is one of them and no guest, or an administrator."""
+    """Return whether `member` may change a service: as an administrator, or as one of `owners` and no
+    guest.
+    """
     info = membership.member(member)
     if info is None or not info.may(Right.OFFER):
         return False
@@ -258,8 +283,10 @@ def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) 
 
 
 def authorised(membership: MembershipView, records: Sequence[Record], *owners: MemberId) -> list[Record]:
-    """Those of `records`, all about one service, that count: written by one of `owners` or by an administrator, in
-    the role that the author had when it wrote them. Guests write nothing that counts, nor who is unknown (yet).
+    """Return those records of one service that one of `owners` or an administrator wrote.
+
+    The author's role at the time of writing applies. Records from guests and from unknown authors are
+    excluded.
     """
     found = []
     for record in records:
@@ -278,12 +305,12 @@ Items = list[tuple[Key, bytes]]
 
 
 def register_catalogue(book: RecordBook, quota: Quota = UNBOUNDED) -> None:
-    """Let the book hold the catalogue's records."""
+    """Register the catalog topic, with its validation and quota, in the record set."""
     book.register(TOPIC_CATALOGUE, check_record, tombstone=KIND_GONE, quota=quota)
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """A service and what its name rests on. `version` is the specification's own."""
+    """A merged service and the data needed to change it. `version` excludes the revisions of secrets."""
 
     service: Service
     claimed: Stamp
@@ -293,17 +320,20 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 class Catalogue:
-    """Implements `views.CatalogueView`, and says what to write to change it.
+    """Implements `views.CatalogView`, and builds the records that change the catalog.
 
     Invariants:
-    - The view is a pure function of the records held and of the membership: same sets, same catalogue.
-    - Elimination beats every record of its id, and only those whose authors may change the service count.
-    - Of services with one name, the one with the lowest (stamp of the claim, id) holds the short name. But a stamp is its author's word:
-      where another member would take it so from a service with named computers, nobody holds it.
-    - Who may run a service is its owner's word alone: no delegate's, no administrator's. While nothing is known of it, only the
-      owner's own computers may.
-    - The version of a service grows with every change of its specification and of its secrets: it is the specification's
-      own plus the revisions of all its secrets.
+
+    - The catalog is a pure function of the stored records and the membership.
+    - Only records from authors who may change the service count, and a tombstone overrides all other records
+      of its id.
+    - Among services with the same name, the lowest (claim stamp, id) gets the short name. Authors can forge
+      stamps, so if another member would take the name from a service with restricted nodes this way, no
+      service gets it.
+    - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
+      record is known, only the owner's nodes may run it.
+    - A service's version is the specification's version plus the revisions of all its secrets, so it grows
+      whenever either changes.
     """
 
     def __init__(
@@ -313,7 +343,7 @@ class Catalogue:
         quarantine: Quarantine = NO_QUARANTINE,
         reached: Callable[[ServiceId], Frontiers] = lambda service: (),
     ) -> None:
-        """`reached` tells how far the names of a service's program go in each log."""
+        """Build the catalog. `frontiers_of` returns how far a service's object names extend in each log."""
         self._reached = reached
         self._records = records
         self._quarantine = quarantine
@@ -324,10 +354,10 @@ class Catalogue:
         self._sorted: tuple[Service, ...] | None = None
         self._refresh(self._all())
 
-    # Reading: views.CatalogueView.
+    # Queries (views.CatalogView).
 
     def services(self) -> tuple[Service, ...]:
-        """All existing services, sorted by id."""
+        """Return all existing services, sorted by id."""
         if self._sorted is None:
             self._sorted = tuple(self._entries[service].service for service in sorted(self._entries))
         return self._sorted
@@ -341,7 +371,7 @@ class Catalogue:
         rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
         if not separator:
             return rivals[0] if rivals and rivals[0].short else None
-        # Anybody can give a member a service: what the member made comes first.
+        # Anyone can transfer a service to a member, so prefer a service that the member created.
         for found in sorted(rivals, key=lambda one: one.owner != one.specification.owner):
             owner = self._membership.member(found.owner)
             if owner is not None and owner.name == member:
@@ -352,7 +382,9 @@ class Catalogue:
         return service in self._gone
 
     def before(self, service: ServiceId) -> SignedSpecification | None:
-        """What an existing service was until its last update, with the version that it showed then."""
+        """Return the service's specification and version from before its last update, or None if there is
+        none.
+        """
         existing = self._entries[service].service
         changing = (existing.specification.owner, existing.owner, *existing.delegates)
         records = self._valid(KIND_BEFORE, service, *changing)
@@ -365,9 +397,11 @@ class Catalogue:
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> list[Conclusion]:
-        """Records changed: are services other than before (new, changed, renamed, eliminated)?"""
+        """Rebuild the affected services, and emit `CatalogChanged` if any was added, changed, renamed or
+        removed.
+        """
         touched = {
-            # Behind the service's id a secret's key has the secret's name.
+            # A secret's key has the secret's name after the service id.
             ServiceId(
                 one.key.subject[:RANDOM_ID_BYTES] if one.key.kind == KIND_SECRET else one.key.subject
             ): None
@@ -378,7 +412,7 @@ class Catalogue:
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> list[Conclusion]:
-        """The membership changed, and with it what authors may do: are services other than before?"""
+        """Check the authorization of all records again, and emit `CatalogChanged` if any service changed."""
         return self._changed(self._all())
 
     def _changed(self, subjects: Sequence[ServiceId]) -> list[Conclusion]:
@@ -386,7 +420,7 @@ class Catalogue:
         return [CatalogueChanged(tuple(changed))] if changed else []
 
     def _all(self) -> list[ServiceId]:
-        """All services of which anything is held."""
+        """Return the ids of all services that have an entry, a specification or a tombstone."""
         subjects = dict.fromkeys(self._entries)
         for kind in (KIND_SPEC, KIND_GONE):
             subjects.update(
@@ -394,13 +428,16 @@ class Catalogue:
             )
         return list(subjects)
 
-    # Operations: each returns the items to write, or raises `CollaError`.
+    # Operations. Each returns the (key, body) pairs to write, or raises `CollaError`.
 
     def create(
         self, rng: Random, specification: SignedSpecification, active: bool, replicas: int, author: MemberId
     ) -> tuple[ServiceId, Items]:
-        """A new service of `author`. Raises `bad_name`, `bad_specification`, `name_taken`, `not_owner`, and
-        `bad_replicas` or `too_many_replicas`.
+        """Return the id of a new service owned by `author`, and the records that create it.
+
+        Raises:
+            CollaError: `bad_name`, `bad_specification`, `name_taken`, `not_owner`, `guest`, `bad_replicas` or
+                `too_many_replicas`.
         """
         specification = msgspec.structs.replace(specification, version=1)
         self._check_change(specification, author, None)
@@ -423,9 +460,14 @@ class Catalogue:
         *,
         remember: bool = True,
     ) -> Items:
-        """Another specification; its owner stays and its version grows. Raises as `create`, and `not_found`.
+        """Return the records that replace the service's specification, keeping its owner and raising its
+        version.
 
-        One that does not say who may run it leaves that as it is: only `entrust` opens a service to everybody.
+        A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
+        service to all nodes. If `remember` is true, the current specification is saved for rollback.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification` or `name_taken`.
         """
         entry = self._changeable(service, author)
         before = entry.service.specification
@@ -443,9 +485,12 @@ class Catalogue:
         return [*entrusting, *remembered, (Key(KIND_SPEC, service), body)]
 
     def entrust(self, service: ServiceId, runs_on: RunsOn, author: MemberId) -> Items:
-        """Let these computers run the service from now on, and no others. Raises `not_found`, `not_owner`.
+        """Return the records that restrict the service to the nodes in `runs_on`.
 
-        An active one is activated anew: so nothing counts any more that others have said of who masters it.
+        An active service is reactivated, which invalidates all earlier mastership claims.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
         """
         entry = self._changeable(service, author)
         if author != entry.service.owner:
@@ -455,24 +500,43 @@ class Catalogue:
         return items + (self.activate(service, author) if entry.service.active else [])
 
     def activate(self, service: ServiceId, author: MemberId) -> Items:
-        """Keep replicas running, of an active service under a new master. Raises `not_found`, `not_owner`."""
+        """Return the records that activate the service in a new epoch, which also forces a new master
+        election.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
         epoch = min(self._changeable(service, author).service.epoch + 1, EPOCH_MAX)
         return [(Key(KIND_WANTED, service), encode_body(Wanted(True, epoch)))]
 
     def deactivate(self, service: ServiceId, author: MemberId, binned_ms: int = 0) -> Items:
-        """Stop the replicas; the service goes on existing, perhaps in the bin. Raises `not_found`, `not_owner`."""
+        """Return the records that stop the service's replicas without removing the service.
+
+        A nonzero `trashed_ms` (Unix time in milliseconds) also moves the service to the trash.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
         existing = self._changeable(service, author).service
         wanted = Wanted(False, existing.epoch, existing.binned_ms or binned_ms)
         return [(Key(KIND_WANTED, service), encode_body(wanted))]
 
     def scale(self, service: ServiceId, replicas: int, author: MemberId) -> Items:
-        """Another number of replicas. Raises `not_found`, `not_owner`, `bad_replicas`, `too_many_replicas`."""
+        """Return the records that set the service's desired number of replicas.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `bad_replicas` or `too_many_replicas`.
+        """
         self._changeable(service, author)
         _check_replicas(replicas)
         return [(Key(KIND_REPLICAS, service), encode_body(Replicas(replicas)))]
 
     def adopt(self, service: ServiceId, owner: MemberId, author: MemberId) -> Items:
-        """Let the service be that member's from now on. Raises `not_found`, `not_owner`, `guest`."""
+        """Return the records that transfer the service to the member `owner`.
+
+        Raises:
+            CollaError: `not_found`, `not_owner` or `guest`.
+        """
         entry = self._entries.get(service)
         info = self._membership.member(owner)
         if entry is None or info is None:
@@ -487,7 +551,11 @@ class Catalogue:
         return [(Key(KIND_ADOPTED, service), encode_body(Adopted(owner, entrusted)))]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> Items:
-        """Let these members change the service too. Raises `not_found`, `not_owner`, `too_many_delegates`."""
+        """Return the records that set which other members may change the service.
+
+        Raises:
+            CollaError: `not_found`, `not_owner` or `too_many_delegates`.
+        """
         self._changeable(service, author)
         if len(delegates) > DELEGATES_MAX:
             raise CollaError("too_many_delegates", f"A service has {DELEGATES_MAX} delegates at most.")
@@ -496,7 +564,11 @@ class Catalogue:
         return [(Key(KIND_DELEGATES, service), encode_body(Delegates(tuple(sorted(set(delegates))))))]
 
     def eliminate(self, service: ServiceId, author: MemberId) -> Items:
-        """Remove the service for good. Raises `not_found`, `not_owner`."""
+        """Return the records that permanently remove the service and its secrets.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
         secrets = self._changeable(service, author).service.secrets
         tombstone: Items = [(Key(KIND_GONE, service), b"")]
         return tombstone + [
@@ -507,18 +579,22 @@ class Catalogue:
         return encode_body(SecretBody(self.next_secret_revision(service, name)))
 
     def changeable(self, service: ServiceId, author: MemberId) -> Service:
-        """The service, if this member may change it. Raises `not_found`, `guest`, `not_owner`."""
+        """Return the service after checking that `author` may change it.
+
+        Raises:
+            CollaError: `not_found`, `guest` or `not_owner`.
+        """
         return self._changeable(service, author).service
 
     def next_secret_revision(self, service: ServiceId, name: str) -> int:
-        """What the next change of this secret counts as. Only changes by who may change the service count."""
+        """Return the revision number for the next change of the secret, counting only authorized records."""
         existing = self._entries[service].service
         changing = (existing.specification.owner, existing.owner, *existing.delegates)
         records = authorised(self._membership, self._versions_of(secret_key(service, name)), *changing)
         highest = max((decode_secret(record.body).revision for record in records), default=0)
         return min(highest + 1, REVISION_MAX)
 
-    # Inside: merging.
+    # Merging.
 
     def _refresh(self, subjects: Sequence[ServiceId]) -> list[ServiceId]:
         before: dict[ServiceId, Service | None] = {}
@@ -543,16 +619,16 @@ class Catalogue:
         return self._quarantine.read("the service", service, lambda: self._merge(service, secret_keys), None)
 
     def _merge(self, service: ServiceId, secret_keys: Sequence[Key] = ()) -> _Entry | None:
-        """The service as its records give it; None when it does not exist (any more)."""
+        """Merge the service's records into an entry, or return None if the service does not exist."""
         specs = self._versions(KIND_SPEC, service)
         tombstones = self._versions(KIND_GONE, service)
         self._gone.pop(service, None)
         if not specs:
-            # A tombstone takes the specification of its own log along; without one there is nothing to show.
+            # A tombstone replaces the specification in its own log, so it may be the only record left.
             if tombstones:
                 self._gone[service] = None
             return None
-        # Every specification of this id names the same creator: the id is a hash over it.
+        # All specifications of one id name the same creator, because the id is a hash of the creator's key.
         creator = decode_spec(specs[0].body).specification.owner
         adopted, delegates = self._others(service, creator)
         owner = adopted.owner if adopted is not None else creator
@@ -578,14 +654,15 @@ class Catalogue:
             specification=msgspec.structs.replace(
                 body.specification, version=version + revisions, runs_on=entrusted.runs_on
             ),
-            # Whose owner left or was removed stops, until somebody adopts it.
+            # A service whose owner left or was removed stays stopped until it is transferred.
             active=bool(wanted)
             and decode_wanted(wanted[0].body).active
             and self._membership.member(owner) is not None,
             replicas=decode_replicas(replicas[0].body).count
             if replicas and not body.specification.keeps
             else 1,
-            # Also of one that lost against a concurrent change: somebody may have mastered it.
+            # Include activations that lost to a concurrent change, because a master may have used their
+            # epoch.
             epoch=max((decode_wanted(record.body).epoch for record in activations), default=0),
             conflicts=tuple(kind for kind, records in kinds if _in_conflict(records)),
             adopted_by=adopted.owner if adopted is not None else MemberId(b""),
@@ -600,7 +677,7 @@ class Catalogue:
     def _merge_secrets(
         self, keys: Sequence[Key], changing: Sequence[MemberId]
     ) -> tuple[int, tuple[SealedSecret, ...]]:
-        """The sum of the highest revisions, and the secrets that are set now, sorted by name."""
+        """Return the sum of the secrets' highest revisions, and the secrets that are set, sorted by name."""
         revisions = 0
         found: list[SealedSecret] = []
         for key in keys:
@@ -620,7 +697,9 @@ class Catalogue:
         return revisions, tuple(found)
 
     def _rename(self, names: dict[str, None], before: dict[ServiceId, Service | None]) -> None:
-        """Find out who holds each of these names; `before` gets whoever changes by that."""
+        """Decide which service gets each short name, and add the old value of each affected service to
+        `before`.
+        """
         claims: dict[str, list[tuple[Stamp, ServiceId]]] = {name: [] for name in names}
         for service, entry in self._entries.items():
             if entry.service.name in claims:
@@ -645,11 +724,11 @@ class Catalogue:
         return self._records.versions(TOPIC_CATALOGUE, key)
 
     def _valid(self, kind: str, service: ServiceId, *changing: MemberId) -> list[Record]:
-        """The undominated ones among the records that count, the winner first."""
+        """Return the authorized records that no other authorized record supersedes, with the winner first."""
         return undominated(authorised(self._membership, self._versions(kind, service), *changing))
 
     def _said_by(self, member: MemberId, records: Sequence[Record]) -> list[Record]:
-        """Those that this member wrote, and nobody for it."""
+        """Return the records that this member wrote personally, excluding those of administrators."""
         return [
             record
             for record in authorised(self._membership, records, member)
@@ -657,7 +736,7 @@ class Catalogue:
         ]
 
     def _others(self, service: ServiceId, creator: MemberId) -> tuple[Adopted | None, tuple[MemberId, ...]]:
-        """Who adopted the service, and who may change it beside its owner."""
+        """Return the service's latest transfer, if any, and its delegates."""
         adoptions = self._valid(KIND_ADOPTED, service, creator)
         adopted = decode_adopted(adoptions[0].body) if adoptions else None
         owners = (creator, adopted.owner) if adopted is not None else (creator,)
@@ -665,7 +744,7 @@ class Catalogue:
         delegates = decode_delegates(delegations[0].body).members if delegations else ()
         return adopted, delegates
 
-    # Inside: operations.
+    # Helpers for the operations.
 
     def _changeable(self, service: ServiceId, author: MemberId) -> _Entry:
         entry = self._entries.get(service)
@@ -701,18 +780,23 @@ class Catalogue:
 
 
 def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:
-    """The service with the files and settings of another version. What it is called, what it keeps, and who may run and reach it stay."""
+    """Return `specification` with the files and runtime settings of `other`, as for a rollback.
+
+    The name, owner, version, volume, allowed nodes and access settings stay those of `specification`.
+    """
     staying = ("name", "owner", "version", "keeps", "runs_on", "public", "domains", "used_by", "origins")
     return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})
 
 
 def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
-    """Whether there is anything to roll back between them."""
+    """Return whether two specifications differ in anything that a rollback would restore."""
     return with_program(before, after) != before
 
 
 def _entrusted(said: Sequence[Record], adopted: Adopted | None, owner: MemberId) -> Entrusted:
-    """What the owner `said` last, or what held when the service was adopted; else only the owner's own computers may run it."""
+    """Return the allowed nodes from the owner's latest record, else from the transfer, else the owner's
+    nodes.
+    """
     if said:
         return decode_entrusted(said[0].body)
     return adopted.entrusted if adopted is not None else Entrusted(RunsOn(members=(owner.hex(),)))
@@ -737,5 +821,5 @@ def _check_replicas(replicas: int) -> None:
 
 
 def _in_conflict(records: Sequence[Record]) -> bool:
-    """Whether a concurrent change lost that says something else than the winner."""
+    """Return whether a concurrent record that lost has a different body than the winner."""
     return any(record.body != records[0].body for record in records[1:])

@@ -1,24 +1,27 @@
-"""What a master should do about one service now, and where its next replica should go. Pure; the supervisor carries it out.
+"""Pure functions that decide which replicas to start or stop, and where. The supervisor executes the result.
 
-Replicas that a master knows are, in this order of judgement,
+A master classifies each replica by the first category that applies:
 
-    ordered   told to stop already; they count for nothing
-    outgoing  of an old version, on a draining node, or ill for too long: they serve until they are replaced
-    doubtful  their node has not been heard for `spare_after_s`: neither healthy nor gone
-    staying   everything else: starting, or ready
+- Stop ordered: it was already told to stop, and is not counted.
+- Outgoing: it is outdated, on a draining node, or unhealthy for too long. It serves until it is replaced.
+- Suspect: its node has been silent for `spare_after_s`, so it is neither healthy nor lost.
+- Staying: any other replica, whether starting or ready.
 
-A gone replica is replaced at once. A doubtful one may get one spare per service. An outgoing one is replaced before it stops; of an
-old version one at a time; where no other executor is free, one stops first, and at least one keeps serving where two or more are
-wanted, unless no more than one could be had for long. A surplus is trimmed when it was stable for long, only with executors that
-acknowledged this ballot, never counting doubtful ones as healthy.
+A lost replica is replaced at once. Suspect replicas may get one spare per service. An outgoing replica is
+replaced before it stops, and outdated ones are replaced one at a time (a rolling update). If no executor is
+free, one replica stops first; where two or more are desired, at least one keeps serving, unless no more than
+one has been available for a long time. A surplus is removed only after it has been stable for a long time,
+only on executors that acknowledged the current ballot, and without counting suspect replicas as healthy.
 
-Of a service that keeps data one program runs, and there are no spares. Its successor may be prepared while a draining node still serves:
-the pen lets it start only after the other has stopped, and settles it too when two run.
+A service with a volume runs one replica and has no spares. Its successor may be prepared while a draining
+node still serves. The primary lease lets the successor start only after the old replica has stopped, and also
+resolves the case in which two run.
 
-An executor that cannot run the service is *unfit*, with the first hard constraint it violates: judged by what its owner announced, who
-has the last word (`replicas`). Among the fit ones replicas spread first over members, then over sites; then whoever holds the object,
-is less loaded and is present longer scores higher. `choose` takes one at random among the best three of those that spread equally well,
-so that masters which decide at the same moment do not all choose the same executor.
+Placement filters and then scores, like the Kubernetes scheduler. An executor is unfit if its announced
+contribution violates a hard constraint; the executor itself makes the final check (`replicas`). Among fit
+executors, replicas spread first over members and then over sites. After that, an executor scores higher if it
+has the service's object, a lower load and a longer uptime. `choose_executor` picks randomly among the best
+three with equal spread, so that masters that decide at the same time do not all pick the same executor.
 """
 
 from __future__ import annotations
@@ -43,9 +46,11 @@ LONG_PRESENCE_S = 3600.0
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """One replica as the master sees it. `acknowledged`: its executor obeys the master's present ballot.
+    """One replica as its master sees it.
 
-    `serving`: it answers requests as far as is known. `rank`: where placement would have it (the last go first).
+    `acknowledged` is true if its executor follows the master's current ballot, and `serving` if it handles
+    requests as far as the master knows. `rank` is its node's position in the placement order; the highest
+    rank is stopped first.
     """
 
     node: NodeId
@@ -62,13 +67,16 @@ class Judged(msgspec.Struct, frozen=True):
 
     @property
     def outgoing(self) -> bool:
+        """Whether the replica must be replaced because it is outdated, draining or unhealthy."""
         return self.old or self.leaving or self.ill
 
 
 class Situation(msgspec.Struct, frozen=True):
-    """All that the decision depends on. `free`: some executor could take one more replica now; `hopeful`: one could
-    soon, which failed or did not answer just now. `short_for_long`: the number was not reached for so long that no more
-    executors are to be expected.
+    """All inputs of `plan_replicas` for one service.
+
+    `has_free_executor` is true if an executor could take another replica now. `expects_free_executor` is true
+    if one that just failed or did not respond may do so soon. `short_for_long` is true if replicas have been
+    missing for so long that no more executors are expected.
     """
 
     wanted: int
@@ -83,9 +91,12 @@ class Situation(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """`starts` replicas that are missing or to be replaced, `spares` for doubtful ones, nodes where to stop now.
+    """The actions that bring a service to its desired number of replicas.
 
-    `surplus`: more healthy ones than wanted, whether or not they may be trimmed yet; `missing`: below the number.
+    `starts` counts the replicas to start because others are missing or outgoing, and `spares` those to start
+    for suspect replicas. `stops` and `trims` are the nodes whose outgoing and surplus replicas stop now.
+    `surplus` counts healthy replicas above the desired number, even if they may not be stopped yet, and
+    `missing` counts the shortfall.
     """
 
     starts: int = 0
@@ -97,7 +108,10 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 def decide(situation: Situation) -> Decision:
-    """See the module's docstring."""
+    """Return how many replicas of a service to start and which ones to stop now.
+
+    The module docstring describes the rules.
+    """
     if situation.keeps:
         return _decide_for_data(situation)
     alive = [item for item in situation.replicas if not item.ordered]
@@ -138,7 +152,7 @@ def _decide_for_data(situation: Situation) -> Decision:
     heard = [item for item in alive if item.acknowledged and not item.doubtful]
     runs = any(item.launched and not item.outgoing for item in heard)
     stops = [item.node for item in heard if item.ill or (not item.launched and (runs or item.leaving))]
-    # Where one is stopping, the data are warmest: it is worth waiting for that place.
+    # A node whose replica is stopping has the most recent data, so wait until it is free.
     stopping = any(
         item.ordered and not (item.leaving or item.doubtful or item.ill) for item in situation.replicas
     )
@@ -151,11 +165,11 @@ def _decide_for_data(situation: Situation) -> Decision:
 def _replacements(
     situation: Situation, outgoing: Sequence[Judged], sound: Sequence[Judged], room: int, absent: int
 ) -> int:
-    """How many successors of outgoing replicas to start now: all for draining nodes, else one at a time."""
+    """Return how many replacements to start now: all for draining nodes, and otherwise one at a time."""
     if room <= 0 or not outgoing:
         return 0
     leaving = min(room, sum(1 for item in outgoing if item.leaving))
-    # More new ones than stopped old ones: the next old one stops first.
+    # If more new replicas have started than old ones have stopped, the next old one stops first.
     overlap = len(sound) + len(outgoing) > situation.wanted
     stopping = overlap or any(item.ordered for item in situation.replicas)
     under_way = absent > 0 or situation.offers > 0 or stopping or any(not item.ready for item in sound)
@@ -170,8 +184,11 @@ def _outgoing_stops(
     filling: Sequence[Judged],
     starting: int,
 ) -> tuple[NodeId, ...]:
-    """Which outgoing replicas to stop now, those that serve nobody first, then draining ones, then old ones."""
-    # Whoever has not acknowledged this ballot may follow another master, and an order to a doubtful node is lost.
+    """Return the nodes of the outgoing replicas to stop now: non-serving first, then draining, then
+    outdated.
+    """
+    # An executor that has not acknowledged this ballot may follow another master, and an order to a suspect
+    # node would be lost.
     stoppable = [item for item in outgoing if item.acknowledged and not item.doubtful]
     stoppable.sort(key=lambda item: (item.serving, not item.ill, not item.leaving, item.rank, item.node))
     excess = len(healthy) + len(filling) - situation.wanted
@@ -186,7 +203,8 @@ def _outgoing_stops(
             chosen.append(item.node)
     if chosen or not starting or situation.free or situation.hopeful or situation.offers:
         return tuple(chosen)
-    # No executor will be free: one has to stop first, where it can start again. A draining node could not take it back.
+    # No executor will become free, so stop one replica to restart it in place. A draining node could not
+    # restart it.
     stopping = any(item.ordered for item in situation.replicas)
     unready = any(not item.outgoing and not item.ready for item in situation.replicas if not item.ordered)
     serving = len(healthy) + len(filling)
@@ -199,11 +217,11 @@ def _outgoing_stops(
     return ()
 
 
-# Where the next replica should go.
+# Placement.
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """One present executor as the master knows it. `capacity` is None until the executor reported any."""
+    """An online executor that is considered for a replica. `capacity` is None until it has reported one."""
 
     node: NodeId
     member: MemberId
@@ -215,7 +233,11 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What placement thinks of one executor. `reason` is for people; `spread` counts replicas (member, site)."""
+    """The result of evaluating one executor for a replica.
+
+    `reason` is an explanation for users. `spread` counts the service's replicas on nodes of the same member
+    and at the same site.
+    """
 
     node: NodeId
     fit: bool
@@ -225,9 +247,9 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def unfit_reason(candidate: Candidate, specification: SignedSpecification, owner_name: str) -> str:
-    """The hard constraint that the executor violates, as a sentence's end for people; empty when it is fit.
+    """Return the first hard constraint that the executor violates, as a clause for users, or "" if it is fit.
 
-    `owner_name` is how people call the service's owner: see `refuses`.
+    `owner_name` is the name of the service's owner, which is checked against the executor's deny list.
     """
     gives, limits = candidate.contribution, specification.limits
     labels = [f"{key}={value}" for key, value in specification.labels.items() if gives.label(key) != value]
@@ -265,7 +287,12 @@ def judge(
     owner_name: str,
     placed: Sequence[Candidate],
 ) -> list[Verdict]:
-    """A verdict for every candidate, the best first. `placed` are the executors that keep a replica of the service."""
+    """Return a verdict for each candidate executor, best first.
+
+    Args:
+        owner_name: The name of the service's owner.
+        placed: The executors that already have a replica of the service.
+    """
     verdicts = []
     for candidate in candidates:
         reason = unfit_reason(candidate, specification, owner_name)
@@ -295,7 +322,7 @@ def _judge_fit(candidate: Candidate, placed: Sequence[Candidate]) -> Verdict:
 
 
 def _load(capacity: Capacity | None) -> float:
-    """The larger share that is taken: of memory, or of CPU if all were busy (0 to 1)."""
+    """Return the reserved fraction (0 to 1) of memory or of CPU, whichever is higher."""
     if capacity is None:
         return 0.5
     cpu = capacity.cpus_reserved / capacity.cpus if capacity.cpus > 0 else 1.0
@@ -304,19 +331,22 @@ def _load(capacity: Capacity | None) -> float:
 
 
 def choose(verdicts: Sequence[Verdict], rng: Random, best_choices: int) -> Verdict | None:
-    """One of the best `best_choices` fit ones that spread as well as the very best; None when nobody is fit."""
+    """Pick randomly among the top `best_choices` fit executors with the best spread, or return None.
+
+    `verdicts` must be sorted best first.
+    """
     equal = spreading_best(verdicts)
     return rng.choice(equal[:best_choices]) if equal else None
 
 
 def spreading_best(verdicts: Sequence[Verdict]) -> list[Verdict]:
-    """The fit ones that spread as well as the very best."""
+    """Return the fit executors that tie for the best spread. `verdicts` must be sorted best first."""
     fit = [verdict for verdict in verdicts if verdict.fit]
     return [verdict for verdict in fit if verdict.spread == fit[0].spread]
 
 
 def share_taken(capacity: Capacity | None, specification: SignedSpecification) -> float:
-    """How much of what is free at a fit executor one replica takes (0 to 1), by what is scarcest."""
+    """Return the fraction (0 to 1) of a fit executor's scarcest free resource that one replica would use."""
     if capacity is None:
         return 0.0
     return max(

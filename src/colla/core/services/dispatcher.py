@@ -1,10 +1,11 @@
-"""The task dispatcher: knows the existing services, and masters active ones.
+"""The task dispatcher, which tracks active services and acts as the master for some of them.
 
-It owns a `Mastery` for each active service (`mastery`), and composes what moves them: `election` (how a service without a master gets
-one), `agreement` (how dispatchers agree), `supervision` (what a master does) and `locating` (what user agents are answered).
+It owns one `Mastership` per active service and composes the parts that act on them: `election` (electing a
+master), `master_protocol` (agreement between dispatchers), `supervision` (the master's work) and `discovery`
+(responses to user agents).
 
-Invariants: a service is mastered only by a ballot that is durable; after a start, a sleep or a stall of the own loop longer than others
-would wait, this node masters nothing and listens before it claims anything.
+Invariants: a service is mastered only with a durable ballot. After a start, a sleep, or an event loop stall
+longer than other nodes would wait, this node masters nothing, and it listens before it claims anything.
 """
 
 from __future__ import annotations
@@ -65,25 +66,31 @@ from colla.model.record import TOPIC_CATALOGUE
 MASTERING = "mastering"
 SECONDARY = "secondary"
 GOSSIP_AFTER_S = 4.0
-"""In an iteration, masters are compared when elections are over."""
+"""With iterations enabled, gossip runs this many seconds after supervision, when elections are over."""
 REVIEW_SOONEST_S = 0.01
-"""A review never asks for another one sooner than this."""
+"""The minimum delay, in seconds, before the next review."""
 
 
 class ReviewDue(Timer, frozen=True):
-    """Look whether a service lacks its master; stale when `epoch` is not the newest."""
+    """A timer for checking whether any service lacks a master. It is stale unless `epoch` is the latest."""
 
     epoch: int
 
 
 class MastershipDue(Timer, frozen=True):
-    """Tell partners what this node masters; stale when `epoch` is not the newest."""
+    """A timer for the master's periodic messages to its partners.
+
+    It is stale unless `epoch` is the latest.
+    """
 
     epoch: int
 
 
 class GossipDue(Timer, frozen=True):
-    """Compare with a random dispatcher who masters what; stale when `epoch` is not the newest."""
+    """A timer for comparing known masters with a random dispatcher.
+
+    It is stale unless `epoch` is the latest.
+    """
 
     epoch: int
 
@@ -107,7 +114,10 @@ Question = Locate | LocationFailed | AskWhy | KeysQuery
 
 
 class Dispatcher:
-    """See the module's docstring. A node that carries no dispatcher has one that does nothing."""
+    """The task dispatcher agent, which takes part in elections and supervises the services that it masters.
+
+    It stays idle on a node that does not contribute a dispatcher.
+    """
 
     def __init__(self, setting: Setting, seats: SeatsView) -> None:
         self._setting = setting
@@ -123,48 +133,52 @@ class Dispatcher:
         self._carried = False
         self._partners: dict[str, dict[NodeId, None]] = {}
         self._unseen: tuple[dict[NodeId, None], dict[NodeId, None]] = ({}, {})
-        """Who came and who went since the last look, where that is not acted upon at once (`ElectionConfig.on_events`)."""
+        """The nodes that came online and went offline since the last interval, if `ElectionConfig.on_events`
+        is false.
+        """
         self._old_news: dict[ServiceId, None] = {}
         iterations = setting.config.iterations
         self._rhythm = Rhythm(iterations, iterations.supervision_at_s, setting.rng)
 
-    # What the API and the simulator read.
+    # Queries for the API and the simulator.
 
     def masters(self) -> tuple[ServiceId, ...]:
-        """The services that this node masters, sorted."""
+        """Return the services that this node masters, sorted."""
         return tuple(sorted(self._masteries.mine))
 
     def ballot_of(self, service: ServiceId) -> Ballot | None:
-        """The ballot by which this node masters the service, if it does."""
+        """Return the ballot with which this node masters the service, or None if it is not the master."""
         mastery = self._masteries.mine.get(service)
         return mastery.ballot if mastery is not None else None
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
-        """The node that this one takes for the service's master, or b""."""
+        """Return the node that this dispatcher believes to be the service's master, or b"" if it
+        knows none.
+        """
         return self._masteries.master(service, now)
 
     def locations(self, service: ServiceId, now: Instant) -> tuple[Location, ...] | None:
-        """What this node answers a user agent as the service's master; None when it is not."""
+        """Return the locations of the service's replicas, or None if this node is not its master."""
         mastery = self._masteries.mine.get(service)
         return None if mastery is None else self._supervisor.locations(mastery, now)
 
-    # What changes around it.
+    # Changes in the node's state.
 
     def start(self, now: Instant) -> None:
-        """The node starts."""
+        """Start the dispatcher if this node contributes one."""
         self._carried = self._setting.own.announced.carries(AgentKind.DISPATCHER)
         if self._carried:
             self._begin(now)
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> None:
-        """The computer slept."""
+        """Give up all masterships, because other nodes may have taken over while this node slept."""
         if self._carried:
             self._forget_all("this computer slept", now)
 
     @hears(ContributionChanged)
     def contribution_changed(self, now: Instant) -> None:
-        """The owner gives a dispatcher now, or none any more."""
+        """Start or stop the dispatcher when it is added to or removed from the node's contribution."""
         carries = self._setting.own.announced.carries(AgentKind.DISPATCHER)
         if carries == self._carried:
             return
@@ -176,12 +190,12 @@ class Dispatcher:
         self._forget_all("the owner gives no dispatcher any more", now)
         for mastery in self._masteries.all():
             self._masteries.end(mastery.service)
-        # Timers are not heard while no dispatcher is carried: an alarm that waited for one could not be set again.
+        # A disabled dispatcher ignores timers, so an uncleared deadline could never be set again.
         self._review_alarm.clear()
 
     @hears(PresenceChanged)
     def presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Nodes came, went, or say something new of themselves."""
+        """React to nodes that came online, went offline or changed their announcements."""
         if not self._carried:
             return
         counts = self._setting.may_run
@@ -195,7 +209,7 @@ class Dispatcher:
             self._unseen[1].update(dict.fromkeys(gone))
 
     def _look_around(self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant) -> None:
-        """Act upon who came and who went."""
+        """Update elections, secondaries and replicas for the nodes that came online or went offline."""
         self._candidacies.gone(gone)
         self._supervisor.presence_changed(appeared, gone, now)
         self._agreement.presence_changed(appeared, now)
@@ -204,14 +218,14 @@ class Dispatcher:
 
     @hears(RecordsMerged)
     def catching_up(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """A session told of these changes, which may be old: the services in them may well have masters already."""
+        """Remember the services that anti-entropy delivered. They may be old and already have masters."""
         for change in changes if self._carried else ():
             if change.topic == TOPIC_CATALOGUE:
                 self._old_news[ServiceId(change.key.subject)] = None
 
     @hears(CatalogueChanged)
     def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
-        """Services were created, changed or eliminated."""
+        """Start or stop tracking the changed services, then reconcile replicas and review elections."""
         if not self._carried:
             return
         for service in services:
@@ -224,7 +238,7 @@ class Dispatcher:
         self._finish(now)
 
     def _follow(self, service: ServiceId, now: Instant) -> None:
-        """Know who masters the service, if it is active and this node may."""
+        """Track the service's master if the service is active and this node is allowed to master it."""
         existing, me = self._setting.catalogue.service(service), self._setting.me
         if existing is not None and existing.active and self._setting.entrusted(service, me):
             listen_s = max(0.0, self._candidacies.listen_until_s - now.boot_s)
@@ -235,28 +249,28 @@ class Dispatcher:
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> None:
-        """Whose computer this is may have changed, and with it which services it may master."""
+        """Check again which restricted services this node may master, because its owner may have changed."""
         for service in self._setting.catalogue.services() if self._carried else ():
             if not service.specification.runs_on.anybody:
                 self._follow(service.id, now)
 
     @hears(SeatsTold)
     def seats_told(self, now: Instant) -> None:
-        """Now it is known where a program that keeps data should start."""
+        """Reconcile replicas, now that the best node for a service with a volume is known."""
         if self._carried:
             self._supervisor.evaluate_all(now)
             self._finish(now)
 
     @hears(StopRequested)
     def stopping(self, now: Instant) -> None:
-        """The node is about to stop."""
+        """Hand over all mastered services before the node stops."""
         self._agreement.resign(now)
 
     # Messages.
 
     @hears(*get_args(Question))
     def asked(self, peer: NodeId, message: Question, now: Instant) -> None:
-        """A user agent, or an executor with a replica, asks."""
+        """Handle a location or explanation query from a user agent, or a key request from an executor."""
         if not self._carried:
             return
         match message:
@@ -274,7 +288,7 @@ class Dispatcher:
 
     @hears(*get_args(FromExecutor))
     def from_executor(self, peer: NodeId, message: FromExecutor, now: Instant) -> None:
-        """An executor answers, or tells what runs there."""
+        """Handle an executor's response or replica report."""
         if not self._carried:
             return
         match message:
@@ -306,7 +320,7 @@ class Dispatcher:
                 self._review(service, now)
 
     def _strays(self, report: ReplicaReport, now: Instant) -> None:
-        """Replicas that obey this node although it does not master them any more: whoever does should know of them."""
+        """Tell the current master about replicas that still follow a ballot that this node has given up."""
         for entry in report.entries:
             service, me = entry.replica.service, self._setting.me
             if entry.ballot.node == me and service not in self._masteries.mine:
@@ -315,7 +329,7 @@ class Dispatcher:
 
     @hears(*get_args(FromDispatcher))
     def from_dispatcher(self, peer: NodeId, message: FromDispatcher, now: Instant) -> None:
-        """Another dispatcher says who masters what, or asks."""
+        """Handle a mastership message or query from another dispatcher."""
         if not self._carried or not self._counts(peer, message):
             return
         for service in self._agreed(peer, message, now):
@@ -323,7 +337,10 @@ class Dispatcher:
         self._finish(now)
 
     def _counts(self, peer: NodeId, message: FromDispatcher) -> bool:
-        """Whether the sender may master the service of which it speaks. Claims may be faster than the catalogue: they are judged with it."""
+        """Return whether the sender may master the service in the message.
+
+        Claims can arrive before the catalog records, so they are checked later.
+        """
         match message:
             case ClaimAnswer() | MasterQuery() | MasterAnswer() | Bequest() | HandOver() | Contention():
                 return self._setting.may_master(message.service, peer)
@@ -331,7 +348,7 @@ class Dispatcher:
                 return True
 
     def _agreed(self, peer: NodeId, message: FromDispatcher, now: Instant) -> Sequence[ServiceId]:
-        """Returns the services that may lack a master now, or have one."""
+        """Pass the message to its handler, and return the services whose master may have changed."""
         match message:
             case Claim():
                 self._agreement.claim(peer, message, now)
@@ -367,10 +384,10 @@ class Dispatcher:
                 assert_never(message)
         return []
 
-    # Ballots of this node.
+    # This node's ballots.
 
     def _claimed(self, mastery: Mastery, now: Instant) -> None:
-        """This node masters the service by a new ballot."""
+        """Become master, or continue as master, now that this node's new ballot is durable."""
         if mastery.phase is Phase.CLAIMING:
             self._won(mastery, now)
         else:
@@ -384,10 +401,10 @@ class Dispatcher:
         self._agreement.tell_all(mastery, now)
         self._supervisor.evaluate_all(now)
 
-    # Beginning, and beginning anew.
+    # Starting and restarting.
 
     def _begin(self, now: Instant) -> None:
-        """From now on this node carries a dispatcher: listen first."""
+        """Start tracking all active services, and listen for `start_wait_s` before claiming any."""
         self._candidacies.listen_until_s = now.boot_s + self._config.start_wait_s
         for service in self._setting.catalogue.services():
             if service.active and self._setting.entrusted(service.id, self._setting.me):
@@ -410,17 +427,17 @@ class Dispatcher:
         self._review_all(now)
         self._finish(now)
 
-    # Looking again.
+    # Timers and reviews.
 
     @hears(ReviewDue, MastershipDue, GossipDue, CheckDue)
     def due(
         self, timer: ReviewDue | MastershipDue | GossipDue | CheckDue, late_s: float, now: Instant
     ) -> None:
-        """A timer is due, `late_s` later than asked for."""
+        """Handle a dispatcher timer that fired `late_s` seconds late. A long stall ends all masterships."""
         if not self._carried:
             return
         if late_s >= self._config.heard_master_s:
-            # Others have waited in vain for this node: they may have masters of their own by now.
+            # Other nodes have timed out on this node and may have elected new masters.
             self._forget_all("this node stalled", now)
         match timer:
             case ReviewDue():
@@ -444,7 +461,7 @@ class Dispatcher:
             self._review(mastery.service, now)
 
     def _review(self, service: ServiceId, now: Instant) -> None:
-        """See whether the service lacks a master, and whether this node should become it."""
+        """Check whether the service lacks a master, and whether this node should try to become it."""
         mastery = self._masteries.of(service)
         if mastery is not None and not mastery.is_mine:
             at_s = self._candidacies.review(mastery, now)
@@ -485,7 +502,9 @@ class Dispatcher:
                 self._review(service, now)
 
     def _finish(self, now: Instant) -> None:
-        """Tell whoever should know what this step changed."""
+        """Send this step's changes to executors, secondaries and subscribers, and update heartbeat
+        partners.
+        """
         mine = self._masteries.mine.values()
         if mine or self._partners.get(MASTERING):
             self._supervisor.flush(now)

@@ -1,13 +1,15 @@
-"""How an active service without a master gets one: who should try, and how a dispatcher comes to claim it.
+"""Master election: which dispatcher tries to master a service that has no master, and how it claims it.
 
-A vacancy makes a candidacy: the witnesses are asked (`Survey`), the contention election lets those who try negotiate, a ballot above
-all known ones is persisted, and by it this node masters the service. The transitions stand in `mastery`.
+A candidate first queries witnesses (`MasterSurvey`) to check that the old master is really gone, similar to
+Raft's pre-vote. In a contention election, the candidates then negotiate. The winner persists a ballot above
+all known ballots and becomes master. The state transitions are listed in `mastership`.
 
-A group is founded with one of two elections. They only decide *who should try, and when*: that a claim is safe is the business of
-ballots, witnesses and executors, and two dispatchers that both try do no harm but cost messages.
+A group uses one of two election rules, chosen when it is created. The rules only decide who tries and when.
+Safety comes from ballots, witnesses and executors, so two simultaneous candidates only cost extra messages.
 
-Invariants: a ballot is claimed only when durable and higher than every ballot known here; it is never reused (a persisted floor); a
-just activated service is claimed without witnesses, since nobody could have mastered it.
+Invariants: a ballot is claimed only when it is durable and higher than every ballot known here. A persisted
+floor prevents its reuse. A service that was just activated is claimed without witnesses, because it cannot
+have had a master.
 """
 
 from __future__ import annotations
@@ -50,30 +52,33 @@ from colla.model.rendezvous import nearest, proximity
 
 CLAIMED_PREFIX = "claimed-ballot/"
 MARGIN_S = 0.02
-"""How much later than strictly needed a witness is asked again."""
+"""A safety margin, in seconds, added before a witness is queried again."""
 
 
-# The two elections.
+# The two election rules.
 
 
 class ElectionRule(Protocol):
-    """One of the two elections."""
+    """A policy that decides which dispatcher tries to become master, and when."""
 
     def claim_at_s(self, service: ServiceId, vacancy: Vacancy, now_s: float) -> float:
-        """From when on (boot clock) this dispatcher should try to become master."""
+        """Return the boot clock time, in seconds, at which this dispatcher should try to become master."""
 
     def wait_s(self) -> float | None:
-        """How long to contend before claiming; None: this election does not contend."""
+        """Return a random contention delay in seconds, or None if this rule has no contention phase."""
 
     def secondaries(self, service: ServiceId, kept: tuple[NodeId, ...], now_s: float) -> tuple[NodeId, ...]:
-        """Whom this node, as the service's master, makes secondaries; `kept` are those it has."""
+        """Return the secondaries that this node should choose as master, given the `current` ones."""
 
     def heir(self, service: ServiceId, now_s: float) -> NodeId | None:
-        """The settled dispatcher that this node, as a settled group's master, should hand the service over to."""
+        """Return the dispatcher to which this master should hand the service over, or None to keep it."""
 
 
 def founded_rule(setting: Setting) -> Callable[[], ElectionRule]:
-    """The election that the group was founded with. A node that is about to join does not know it yet: so it is asked each time."""
+    """Return a function that returns the group's election rule.
+
+    The rule is looked up on each call, because a node that has not joined yet does not know it.
+    """
     rules: dict[Election, ElectionRule] = {
         Election.HASHING: Hashing(setting),
         Election.CONTENTION: ContentionElection(setting),
@@ -82,7 +87,11 @@ def founded_rule(setting: Setting) -> Callable[[], ElectionRule]:
 
 
 def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float) -> bool:
-    """Present for `settled_s`, doubled per absence within the last hour: a flapping laptop does not rule."""
+    """Return whether the node has been online long enough to be preferred as master.
+
+    The required time is `settled_s`, doubled for each recent outage, so that a flapping laptop is not
+    preferred.
+    """
     if entry is None or entry.phase is not PresencePhase.PRESENT:
         return False
     recent = sum(1 for at_s in entry.absences if now_s - at_s < config.absences_within_s)
@@ -93,19 +102,20 @@ def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float
 
 
 class Hashing:
-    """The dispatcher nearest to the service's id masters it, the next ones are secondaries.
+    """Elects the dispatcher nearest to the service id by rendezvous hashing. The next ones are secondaries.
 
-    Who tries, by vacancy (rank r among the present dispatchers without the lost master, settled ones first):
+    A candidate's rank r is its position among the online dispatchers, excluding the lost master, with settled
+    nodes first. With w = `rank_wait_s`, it tries after a delay that depends on the kind of vacancy:
 
-        activated  -> rank 0 at once, rank r after (r + 1) rank waits
-        unknown    -> rank r after r rank waits
-        silent     -> rank r once the master was not heard for max(heard_master_s + r rank waits, (r + 1) rank waits)
-        gone       -> rank r after r rank waits
-        released   -> rank r after r rank waits
-        (mastered) -> a nearer dispatcher gets the service handed over by its master, once it is settled
+    - Activated: rank 0 tries at once, and rank r after (r + 1) * w.
+    - Unknown, gone or released: after r * w.
+    - Silent: when the master has been silent for max(`master_timeout_s` + r * w, (r + 1) * w).
 
-    Source: the paper's pseudo-DHT. A hanging nearest one blocks nobody, because the next rank tries a rank wait later;
-    nearness alone never fights a living master, so that a flapping laptop causes no endless handovers.
+    A hung dispatcher blocks nobody, because the next rank tries one wait later. A nearer dispatcher never
+    challenges a live master. Instead, the master hands the service over once that dispatcher is settled, so a
+    flapping laptop cannot cause endless handovers.
+
+    Source: the paper's pseudo-DHT.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -113,7 +123,9 @@ class Hashing:
         self._config = setting.config.election
 
     def ranked(self, service: ServiceId, now_s: float, *, without: NodeId = NOBODY) -> list[NodeId]:
-        """The present dispatchers: settled before unsettled before suspected ones, the nearest first in each."""
+        """Return the allowed online dispatchers: settled, then unsettled, then suspected, each
+        nearest first.
+        """
         presence = self._setting.presence
         classes: tuple[list[NodeId], list[NodeId], list[NodeId]] = ([], [], [])
         for node in nearest(service, self._setting.dispatchers_for(service)):
@@ -163,18 +175,20 @@ class Hashing:
 
 
 class ContentionElection:
-    """Chosen at random at activation; afterwards whoever draws the shortest wait (`Candidacies` negotiate).
+    """Elects a random dispatcher at activation, and later the candidate that draws the shortest delay.
 
-    Who tries, by vacancy:
+    When a dispatcher tries depends on the kind of vacancy:
 
-        activated  -> the drawn dispatcher at once; the others after the orphan wait
-        unknown    -> after the orphan wait
-        silent     -> (secondaries only see this) once the master was not heard for heard_master_s
-        gone       -> secondaries at once, others after the orphan wait
-        released   -> secondaries at once, others after the orphan wait
+    - Activated: the randomly chosen dispatcher tries at once, and the others after
+      `contention_orphan_wait_s`.
+    - Unknown: after `contention_orphan_wait_s`.
+    - Silent (only secondaries detect this): when the master has been silent for `master_timeout_s`.
+    - Gone or released: secondaries try at once, and the others after `contention_orphan_wait_s`.
 
-    The random choice at activation is drawn from the activation's record, which is random and known to all: they agree on it without a
-    message that could be lost, and also when the activating node carries no dispatcher. Source: the paper's pseudo-CSMA/CD.
+    The random choice at activation is derived from the activation record, which all nodes have. They
+    therefore agree without a message that could be lost, even if the activating node runs no dispatcher.
+
+    Source: the paper's pseudo-CSMA/CD.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -182,7 +196,7 @@ class ContentionElection:
         self._config = setting.config.election
 
     def drawn(self, service: ServiceId) -> NodeId:
-        """The dispatcher that this activation's record chooses among the present ones."""
+        """Return the online dispatcher that the hash of the service's activation record selects."""
         record = self._setting.records.winner(TOPIC_CATALOGUE, Key(KIND_WANTED, service))
         draw = service + (record.digest if record is not None else b"")
         dispatchers = self._setting.dispatchers_for(service)
@@ -221,7 +235,7 @@ class ContentionElection:
 
 
 class Candidacies:
-    """This dispatcher's attempts to become master, one per service at most."""
+    """Runs this dispatcher's attempts to become master, at most one per service."""
 
     def __init__(
         self,
@@ -230,7 +244,10 @@ class Candidacies:
         masteries: Masteries,
         claimed: Callable[[Mastery, Instant], None],
     ) -> None:
-        """`claimed` is told when a mastery has a new, durable ballot of this node."""
+        """Load the ballot floors.
+
+        `on_claimed` is called when a new ballot of this node has become durable.
+        """
         self._setting = setting
         self._config = setting.config.election
         self._rule = rule
@@ -238,10 +255,16 @@ class Candidacies:
         self._floors = BallotFloors(CLAIMED_PREFIX, setting.durable)
         self._claimed = claimed
         self.listen_until_s = 0.0
-        """A node that just started, or slept, claims nothing before (boot clock)."""
+        """The boot clock time before which this node claims nothing, because it has just started or
+        woken up.
+        """
 
     def review(self, mastery: Mastery, now: Instant) -> float:
-        """Look at a service that this node does not master. Returns when to look again (boot clock)."""
+        """Advance the election for a service that this node does not master.
+
+        Returns:
+            The boot clock time, in seconds, of the next review, or infinity if none is needed.
+        """
         if mastery.phase is Phase.CLAIMING:
             return inf
         doubtful = self._masteries.to_confirm(mastery, now)
@@ -275,7 +298,7 @@ class Candidacies:
             self._tell_outranked(mastery, max(ballot for _, ballot in heard))
             mastery.follow()
             if mastery.known is not None and mastery.known.claimed_s == -inf:
-                # Believe for a while longer in whom only others speak of.
+                # Extend the trust in a master that is known only from other nodes' reports.
                 mastery.known.learned_s, mastery.known.asked = now.boot_s, False
             mastery.hold_until_s = now.boot_s + hold_s + MARGIN_S
             return mastery.hold_until_s
@@ -286,7 +309,7 @@ class Candidacies:
             ask_until_s = survey.began_s + self._config.witness_s
             if survey.unanswered() and now.boot_s < ask_until_s:
                 return ask_until_s
-            # Who does not know from the master what runs has to hear it from the executors, however far they are.
+            # Without the old master's state, only the executors know what runs, so wait even for slow ones.
             survey.give_up_silent(executors=mastery.knowledge is not None)
             self._contend(mastery, survey.vacancy, now)
         if mastery.contending is not None and now.boot_s < mastery.contending.until_s:
@@ -295,7 +318,7 @@ class Candidacies:
         return inf
 
     def take_over(self, mastery: Mastery, now: Instant) -> None:
-        """The living master hands the service over: claim it, no witness needed."""
+        """Claim a service that its live master is handing over, without querying witnesses."""
         if mastery.phase is Phase.FOLLOWING:
             self._ask(mastery, Vacancy(VacancyKind.RELEASED, now.boot_s, NOBODY, False), (), now)
             self._claim(mastery)
@@ -307,9 +330,11 @@ class Candidacies:
             mastery.follow()
 
     def claim_above(self, mastery: Mastery, above: Ballot) -> bool:
-        """Become master, or go on as that, by a ballot above this one and all earlier ones, once it is durable.
+        """Persist a ballot higher than `above` and all earlier ones, to claim the service once it is durable.
 
-        False only where a lying member used up all terms: then nobody masters the service until it is activated anew.
+        Returns:
+            False only if a Byzantine node has exhausted the terms. The service then has no master until it is
+            reactivated.
         """
         service, me = mastery.service, self._setting.me
         self._floors.void_from(service, mastery.beyond)
@@ -329,11 +354,11 @@ class Candidacies:
             mastery.ballot = ballot
             self._claimed(mastery, now)
         elif mastery.phase is Phase.CLAIMING:
-            # Somebody was faster.
+            # Another dispatcher claimed a higher ballot first.
             mastery.follow()
 
     def forget(self, service: ServiceId) -> None:
-        """The service is eliminated: its id is never used again."""
+        """Delete the ballot floor of a removed service, whose id is never reused."""
         forgotten = self._floors.forget(service)
         if forgotten is not None:
             self._setting.outbox.persist(forgotten)
@@ -341,7 +366,7 @@ class Candidacies:
     # Witnesses.
 
     def inventory_answered(self, peer: NodeId, answer: InventoryAnswer) -> list[Mastery]:
-        """An executor answered. Returns the masteries whose survey got further."""
+        """Record an executor's inventory, and return the masterships whose survey advanced."""
         touched = []
         for entry in answer.entries:
             mastery = self._masteries.of(entry.service)
@@ -352,7 +377,7 @@ class Candidacies:
         return touched
 
     def witness_answered(self, peer: NodeId, answer: MasterAnswer) -> bool:
-        """A dispatcher answered. Returns whether a survey got further."""
+        """Record a dispatcher's response about the master, and return whether a survey advanced."""
         mastery = self._masteries.of(answer.service)
         survey = mastery.survey if mastery is not None else None
         if survey is None or peer not in survey.dispatchers:
@@ -361,13 +386,13 @@ class Candidacies:
         return True
 
     def gone(self, nodes: Sequence[NodeId]) -> None:
-        """They are absent: no answer will come."""
+        """Stop waiting for survey responses from nodes that went offline."""
         for mastery in self._masteries.all() if nodes else ():
             if mastery.survey is not None:
                 mastery.survey.given_up.update(dict.fromkeys(nodes))
 
     def _ask(self, mastery: Mastery, vacancy: Vacancy, witnesses: tuple[NodeId, ...], now: Instant) -> None:
-        """Ask all present executors, and these dispatchers."""
+        """Start a survey by querying all allowed online executors and the given dispatchers."""
         mastery.phase = Phase.ASKING
         executors = self._setting.executors_for(mastery.service)
         mastery.survey = Survey(vacancy, mastery.ballot.epoch, now.boot_s, executors, witnesses)
@@ -378,11 +403,13 @@ class Candidacies:
             self._ask_master(mastery, node, now)
 
     def _ask_master(self, mastery: Mastery, node: NodeId, now: Instant) -> None:
-        """Ask one dispatcher whether it heard the master; if it is that itself, it says so."""
+        """Ask a dispatcher when it last had contact with the master, or whether it is the master itself."""
         self._setting.outbox.send(node, MasterQuery(mastery.service))
 
     def _witnesses(self, mastery: Mastery) -> tuple[NodeId, ...]:
-        """Whom to ask besides the executors: the known master and secondaries, else the nearest dispatchers."""
+        """Return the dispatchers to query: the known master, and its secondaries or else the nearest
+        dispatchers.
+        """
         present = self._setting.dispatchers_for(mastery.service)
         named = [mastery.known.ballot.node] if mastery.known is not None else []
         if mastery.knowledge is not None:
@@ -393,12 +420,15 @@ class Candidacies:
         return tuple(chosen[: self._config.witnesses_max])
 
     def _heard_by_witness(self, survey: Survey, now: Instant) -> list[tuple[float, Ballot]]:
-        """The masters that witnesses heard lately, and how long ago: while there is one, this node does not claim."""
+        """Return (age in seconds, ballot) for each master that a witness saw recently.
+
+        Any entry blocks a claim.
+        """
         heard, vacancy = [], survey.vacancy
         for heard_age_s, ballot in survey.heard():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
-                # What it says of itself will count more.
+                # That node's own response, which is still expected, takes precedence.
                 continue
             asked_about_me = ballot.node == self._setting.me
             known_lost = vacancy.kind is VacancyKind.RELEASED and ballot.node == vacancy.master
@@ -407,20 +437,22 @@ class Candidacies:
         return heard
 
     def _tell_outranked(self, mastery: Mastery, heard: Ballot) -> None:
-        """Tell a living master that a higher ballot is known here, so that it goes above it.
+        """Tell a live master that this node knows a higher ballot, so that the master claims above it.
 
-        Who claimed that one may have reached nobody else before it was gone. Then this node could neither follow the
-        master nor succeed it, and would ask the witnesses again and again until gossip brought just these two together.
+        The node that claimed the higher ballot may have failed before it reached any other node. This node
+        could then neither follow nor replace the master, and would keep querying witnesses until gossip
+        happened to pair the two.
         """
         outranked = heard < mastery.ballot and heard.node != mastery.ballot.node
         if outranked and heard.node in self._setting.dispatchers_for(mastery.service):
             known = MasteryEntry(mastery.service, mastery.ballot)
             self._setting.outbox.send(heard.node, MasterDelta((known,), False, False))
 
-    # Negotiation: only a smaller (wait, id) silences. When any message did, most modelled rounds elected nobody.
+    # Contention. A candidate yields only to a smaller (delay, node id). In a model in which it yielded to any
+    # message, most rounds elected nobody.
 
     def _contend(self, mastery: Mastery, vacancy: Vacancy, now: Instant) -> None:
-        """Where the election contends: tell the others how long this node waits."""
+        """If the election rule has a contention phase, draw a delay and send it to the other candidates."""
         wait_s = self._rule().wait_s()
         if wait_s is None:
             return
@@ -432,7 +464,7 @@ class Candidacies:
                 self._tell_wait(mastery.service, wait_s, node, now)
 
     def contention(self, peer: NodeId, message: Contention, now: Instant) -> None:
-        """Another dispatcher contends for the service."""
+        """Handle another candidate's contention delay, and withdraw if that candidate has priority."""
         mastery = self._masteries.of(message.service)
         if mastery is not None and not mastery.is_mine and self._is_silenced(peer, message, mastery, now):
             wait_s = min(message.wait_s, self._config.contention_wait_max_s)
@@ -440,13 +472,13 @@ class Candidacies:
             mastery.follow()
 
     def _is_silenced(self, peer: NodeId, message: Contention, mastery: Mastery, now: Instant) -> bool:
-        """Whether the other goes first. If it does not it is told this node's wait, which counts there now."""
+        """Return whether the other candidate has priority. If not, send it this node's delay."""
         counts, mine = self._setting.hears_me(peer, now), mastery.contending
         if mine is None:
             return counts and mastery.phase is not Phase.CLAIMING
         if counts and (message.wait_s, peer) < (mine.wait_s, self._setting.me):
             return True
-        # What is said before both know that they hear each other does not count: it is told once more then.
+        # Messages sent before the liveness proof are ignored, so send the delay again once the proof exists.
         if mine.answered.get(peer) is not counts:
             mine.answered[peer] = counts
             self._tell_wait(message.service, mine.wait_s, peer, now)

@@ -1,9 +1,12 @@
-"""The executor: runs replicas through execution environments, on the terms of this computer's owner.
+"""The executor agent, which runs replicas in execution environments within the limits of the node's owner.
 
-It has the replicas (`replicas`), obeys masters by their ballots, and asks them for the keys of secrets. At the start it surveys what
-runs, adopts what it knows and stops the rest; until then it accepts nothing. It stops, without any order, what its own catalogue shows
-inactive or eliminated and what its owner does not give any more; all else it keeps running, also when it hears from nobody:
-availability first. Only programs that keep data start and stop by the pen (`keeping`).
+It owns the local replicas (`replicas`), follows the orders of the master with the highest ballot, and
+requests the keys of secrets from that master. At start it lists what is running, adopts the replicas that it
+knows and stops the rest; until then it accepts no offers.
+
+Without any order, it stops replicas that its catalog shows as inactive or removed, or that the owner no
+longer allows. It keeps everything else running even when it is partitioned, because availability comes first.
+Only programs with a volume also depend on the primary lease (`colla.core.volumes`).
 """
 
 from __future__ import annotations
@@ -78,41 +81,50 @@ from colla.model.service import SealedSecret, Service, SignedSpecification, lack
 
 OBEYED_PREFIX = "obeyed-ballot/"
 WAITING_MAX = 256
-"""Orders that wait for their ballot to be durable; more are refused by silence and repeated by their master."""
+"""The most orders that may wait for their ballot to become durable.
+
+Further orders are dropped, and their master repeats them.
+"""
 EARLY = "early"
-"""An order's code: its ballot is of an activation that this node has yet to hear of."""
+"""The refusal code for an order whose ballot belongs to an activation that this node does not know yet."""
 Order = StopOrder | Supervision
 
 
 class HeldOfferDue(Timer, frozen=True):
-    """An offer waited long enough for the executor's own catalogue to know its version."""
+    """A timer that fires when an offer has waited too long for the local catalog to learn its version."""
 
     service: ServiceId
     offer: int
 
 
 class OrphansDue(Timer, frozen=True):
-    """Look whether a replica here is supervised by nobody; stale when `epoch` is not the newest."""
+    """A timer for finding local replicas that no master supervises.
+
+    It is stale unless `epoch` is the latest.
+    """
 
     epoch: int
 
 
 class KeysDue(Timer, frozen=True):
-    """An executor has waited for keys: ask again, or give up. Stale unless it stands at this attempt."""
+    """A timer to repeat or give up a replica's key request.
+
+    It is stale unless `attempt` is the current one.
+    """
 
     replica: ReplicaId
     attempt: int
 
 
 class Supervised(msgspec.Struct):
-    """What one master's node said last: its digest and entries."""
+    """The latest list of supervised services received from one master, with its digest."""
 
     digest: bytes
     entries: tuple[SupervisionEntry, ...]
 
 
 class Claimed(msgspec.Struct, frozen=True):
-    """When a master last gave an order for a service that counted, and its node's start number then."""
+    """The ballot and boot clock time of a master's last valid order, and its node's start number then."""
 
     ballot: Ballot
     at_s: float
@@ -120,20 +132,21 @@ class Claimed(msgspec.Struct, frozen=True):
 
 
 class Obeying:
-    """An executor towards masters: whose orders count, what it answers, and what it reports.
+    """The executor's side of the protocol with masters: it validates orders, responds, and reports replicas.
 
     Transitions of one order (an offer, a stop order, a supervision) for one service:
 
-        arrived  its sender does not hear this node  -> refused  `echo`: the answer shows it that it is heard
-        arrived  its ballot is not its sender's      -> refused  `not_its_ballot`
-        arrived  its activation is not known here    -> refused  `early`; an offer waits a moment for the catalogue
-        arrived  its ballot is below the pledge      -> refused  `lower_ballot`
-        arrived  its ballot is above what is obeyed  -> waiting  the ballot is being persisted
-        arrived  its ballot is obeyed                -> obeyed   carried out
-        waiting  Persisted                           -> arrived  judged once more
+        arrived  the sender has no liveness proof     -> refused  `echo`; the response lets it get one
+        arrived  the ballot is not the sender's       -> refused  `not_its_ballot`
+        arrived  the activation is unknown here       -> refused  `early`; an offer first waits briefly
+        arrived  the ballot is below the floor        -> refused  `lower_ballot`
+        arrived  the ballot is above the durable one  -> waiting  the ballot is being persisted
+        arrived  the ballot is the durable one        -> obeyed   the order is executed
+        waiting  Persisted                            -> arrived  the order is validated again
 
-    Invariants: no order of a lower ballot is carried out after one of a higher; a ballot is on disk before it is obeyed
-    (`BallotFloors`). An offer names a version only; what is started is what this node's own, verified catalogue holds.
+    Invariants: no order is executed after an order with a higher ballot, and a ballot is on disk before it is
+    followed (`BallotFloors`). An offer names only a version; the executor starts what its own verified
+    catalog contains.
     """
 
     def __init__(self, setting: Setting, running: Running) -> None:
@@ -146,15 +159,17 @@ class Obeying:
         self._held: dict[ServiceId, tuple[NodeId, Offer]] = {}
         self._waiting = 0
 
-    # Questions.
+    # Queries.
 
     def inventory(self, peer: NodeId, query: InventoryQuery, now: Instant) -> None:
-        """A dispatcher asks what runs here."""
+        """Send a dispatcher the local replicas and ballots of the services that it asked about."""
         self._send_inventory(peer, query.services, now)
 
     def tell_orphans(self, now: Instant) -> None:
-        """Tell all dispatchers of the replicas here that no master has claimed for a while: one of them masters them,
-        or will, and would otherwise not know (the offer's master lost an election meanwhile; this node restarted).
+        """Report to all dispatchers the local replicas that no master has claimed for `orphan_after_s`.
+
+        The current or next master might otherwise never learn of them, for example if the offering master
+        lost an election or this node restarted.
         """
         stale_s = self._config.supervision.orphan_after_s
         orphans = tuple(
@@ -166,7 +181,7 @@ class Obeying:
             self._send_inventory(node, orphans, now)
 
     def judge_floors(self) -> None:
-        """No master gets above an excessive ballot: have it outranked, or forget it when it is void."""
+        """Report each excessive ballot floor, which no master can outbid, or discard it if it is void."""
         for service in self.floors.services():
             ballot = self.floors.pledged(service)
             tell_excessive(self._setting, service, ballot)
@@ -174,7 +189,11 @@ class Obeying:
                 self.floors.void_from(service, ballot)
 
     def master_silence_s(self, service: ServiceId, asker: NodeId, now: Instant) -> float:
-        """How long ago the obeyed master was heard (negative: never, the asker itself, or it restarted since)."""
+        """Return the seconds since the last contact with the service's master.
+
+        The result is negative if there was no contact, the master is `asker` itself, or the master has
+        restarted since.
+        """
         claimed = self._claimed.get(service)
         if claimed is None or claimed.ballot.node == asker:
             return -1.0
@@ -192,7 +211,7 @@ class Obeying:
     # Orders.
 
     def offer(self, peer: NodeId, offer: Offer, now: Instant) -> None:
-        """A master offers a replica: accept and reserve, or refuse with a reason."""
+        """Handle a master's offer: reserve a replica and accept, or refuse with a reason."""
         code = self._refused_order(peer, offer.service, offer.ballot, now)
         if code == EARLY:
             self._hold(peer, offer, now)
@@ -223,7 +242,7 @@ class Obeying:
             )
 
     def _reserved(self, peer: NodeId, offer: Offer, own: OwnReplica | None, now: Instant) -> None:
-        """The replica's id and the offer's ballot are durable."""
+        """Respond to the offer, now that the replica's id and the offer's ballot are durable."""
         self.floors.persisted(offer.service, offer.ballot)
         if own is None:
             gone = Unwilling("stopped", "the owner or the catalogue decided otherwise meanwhile", SOON_S)
@@ -233,7 +252,7 @@ class Obeying:
             self._answer_offer(peer, offer, own.id, Unwilling("", ""), now)
 
     def order(self, peer: NodeId, order: Order, now: Instant) -> None:
-        """A stop order or a supervision; carried out once its ballots are durable."""
+        """Handle a stop order or a supervision message, once its ballots are durable."""
         match order:
             case StopOrder():
                 self._stop_order(peer, order, now)
@@ -243,14 +262,14 @@ class Obeying:
                 assert_never(order)
 
     def held_offer_due(self, timer: HeldOfferDue, now: Instant) -> None:
-        """The catalogue did not catch up with an offer in time."""
+        """Refuse a held offer, because the local catalog did not learn its version in time."""
         if timer.service in self._held and self._held[timer.service][1].offer == timer.offer:
             peer, offer = self._held.pop(timer.service)
             text = "this computer has not heard of that version of the service yet"
             self._refuse(peer, offer, Unwilling("unknown_service", text, SOON_S), now)
 
     def catalogue_changed(self, services: list[ServiceId], now: Instant) -> None:
-        """Held offers may be judged now; eliminated services need no floor."""
+        """Retry the held offers for these services, and drop the state of those that were removed."""
         for service in services:
             if service in self._held:
                 self.offer(*self._held.pop(service), now)
@@ -264,7 +283,7 @@ class Obeying:
     # Reports.
 
     def report(self, changes: Changes, now: Instant) -> None:
-        """Tell masters what changed."""
+        """Send each affected online master a report of its changed and failed replicas."""
         failed: dict[NodeId, list[ReportEntry]] = {}
         for replica in changes.failed:
             ballot = self.floors.obeyed(replica.service)
@@ -276,21 +295,21 @@ class Obeying:
                 self._send_report(master, entries, (), now, unchanged=False, unknown=False)
 
     def partners(self) -> list[NodeId]:
-        """The nodes that master the replicas here."""
+        """Return the other nodes that master the local replicas."""
         masters = [self.floors.obeyed(own.service).node for own in self._running.table.all()]
         return [node for node in dict.fromkeys(masters) if node not in (NO_BALLOT.node, self._setting.me)]
 
     def forget_node(self, node: NodeId) -> None:
-        """The node is absent."""
+        """Drop the supervision list of a node that went offline."""
         self._supervised.pop(node, None)
 
     def clear(self) -> None:
-        """This node slept: what masters said is stale; what is obeyed stays."""
+        """Drop the soft state received from masters, as after a sleep. The durable ballots remain."""
         self._supervised.clear()
         self._claimed.clear()
         self._held.clear()
 
-    # Steps.
+    # Helpers.
 
     def _claimed_at_s(self, service: ServiceId) -> float:
         claimed = self._claimed.get(service)
@@ -321,7 +340,7 @@ class Obeying:
         if ballot.node != peer:
             return "not_its_ballot"
         if self._setting.catalogue.eliminated(service):
-            # Its floor is forgotten: nothing may bring it back.
+            # The floor of a removed service has been deleted, and no order may recreate it.
             return "unknown_service"
         if self._is_early(service, ballot):
             return EARLY
@@ -330,7 +349,7 @@ class Obeying:
         return "lower_ballot" if ballot < self.floors.pledged(service) else ""
 
     def _is_early(self, service: ServiceId, ballot: Ballot) -> bool:
-        """Whether it is of an activation that this node has not heard of from the service's owner."""
+        """Return whether the ballot belongs to an activation that the local catalog does not know yet."""
         existing = self._setting.catalogue.service(service)
         if existing is None:
             return True
@@ -354,17 +373,19 @@ class Obeying:
         return None
 
     def _accept_again(self, peer: NodeId, offer: Offer, now: Instant) -> None:
-        """The replica is here already: the acceptance was lost, or another master had it started."""
+        """Accept an offer for an existing replica, whose acceptance was lost or which another master
+        started.
+        """
         own = self._running.table.of(offer.service)
         if own is None or own.stage is Stage.RESERVING:
             return
         if offer.ballot > self.floors.pledged(offer.service):
             self._raise([(offer.service, offer.ballot)], None)
-        # Sends wait for earlier persists, so that the answer leaves only when the ballot is durable.
+        # Messages wait for earlier writes, so the response is sent only when the ballot is durable.
         self._answer_offer(peer, offer, own.id, Unwilling("", ""), now)
 
     def _hold(self, peer: NodeId, offer: Offer, now: Instant) -> None:
-        """The multicast of the catalogue may be just behind the offer."""
+        """Hold the offer briefly, because the catalog update may arrive just after it."""
         config = self._config.supervision
         if self._setting.catalogue.eliminated(offer.service) or len(self._held) >= config.held_offers_max:
             self._refuse(peer, offer, Unwilling("unknown_service", "the service does not exist", SOON_S), now)
@@ -421,7 +442,7 @@ class Obeying:
         self._send_report(peer, shown, refused, now, unchanged=unchanged, unknown=False)
 
     def _must_wait(self, peer: NodeId, order: Order, ballots: list[tuple[ServiceId, Ballot]]) -> bool:
-        """Persist the ballots that are not obeyed yet; the order comes again when they are durable."""
+        """Return whether the order must wait for its ballots to be persisted. It is then handled again."""
         pending = [(service, ballot) for service, ballot in ballots if ballot > self.floors.obeyed(service)]
         if not pending:
             return False
@@ -431,7 +452,7 @@ class Obeying:
         return True
 
     def _raise(self, ballots: list[tuple[ServiceId, Ballot]], waiting: tuple[NodeId, Order] | None) -> None:
-        """Persist what is not on its way to the disk yet; the ballots are obeyed, and the order is judged again, when it is."""
+        """Persist the ballots as new floors, and handle the `waiting` order again when they are durable."""
         writes = [self.floors.raise_to(service, ballot) for service, ballot in ballots]
 
         def durable(outcome: Outcome, now: Instant) -> None:
@@ -445,13 +466,14 @@ class Obeying:
         self._setting.outbox.persist(*(write for write in writes if write is not None), then=then)
 
     def _entries(self, master: NodeId) -> list[ReportEntry]:
-        """What this master is told of: its services by its word, or by the ballot that is obeyed or pledged."""
+        """Return report entries for the replicas that the master listed, or whose ballot belongs to it."""
         supervised = self._supervised.get(master)
         named = {entry.service for entry in supervised.entries} if supervised is not None else set()
         entries = []
         for own in self._running.table.all():
             ballot = self.floors.obeyed(own.service)
-            # Also what is about to obey it: it was told so already, and would take what is not listed for gone.
+            # Include replicas whose ballot is still being persisted. The master knows of them, and would
+            # treat unlisted ones as lost.
             if own.service in named or master in (ballot.node, self.floors.pledged(own.service).node):
                 entries.append(ReportEntry(self._running.shown(own), ballot))
         return entries
@@ -507,25 +529,25 @@ class Obeying:
 
 ATTEMPTS_LEAST = 2
 RARELY_S = 30.0
-"""A replica that runs, and lacks keys that nobody gave, asks this often."""
+"""The interval, in seconds, at which a running replica repeats an unanswered key request."""
 
 
 class Entrusting:
-    """An executor and the keys of the secrets that its replicas need: asking the master for them until they are here.
+    """Requests the keys of the secrets that local replicas need from the master, until they arrive.
 
     Transitions of one replica's question:
 
-        -       the replica is here and lacks keys       -> asked   `KeysQuery` to the master whose ballot is obeyed
-        asked   `KeysDue`, keys still lack               -> asked   once more, at most until `wait_s`
-        asked   `wait_s` over, the replica has not begun -> -       it fails with the reason, and is tried again later
-        asked   the master knows no holder who is here   -> -       as if that time were over
-        asked   `wait_s` over, the replica runs          -> asked   its successor will need them: asked ever more rarely
-        asked   all keys are here, or the replica left   -> -       one that waits for a start slot may start
+        -      a local replica lacks keys               -> asked  `KeysQuery` goes to the master
+        asked  `KeysDue`, and keys are still missing    -> asked  repeated until `wait_s` is over
+        asked  `wait_s` is over, and it is not started  -> -      the replica fails and is retried later
+        asked  the master knows no online key holder    -> -      as if `wait_s` were over
+        asked  `wait_s` is over, and it is running      -> asked  repeated slowly, for its successor
+        asked  all keys arrived, or the replica ended   -> -      a waiting replica may start
 
-    A replica that runs asks as well when a secret is changed: so the new key is here before the replica is replaced, when
-    whoever set it may be gone already.
+    A running replica also requests keys when a secret changes. The new key is then available before the
+    replica is replaced, by which time the node that set the secret may be offline.
 
-    `obeyed` gives the ballot that is obeyed for a service.
+    `durable_ballot` returns the ballot that the executor follows for a service.
     """
 
     def __init__(
@@ -538,7 +560,7 @@ class Entrusting:
         self._obeyed = obeyed
 
     def look(self, now: Instant) -> None:
-        """Replicas or secrets may have changed: ask for what lacks, let go on what has all."""
+        """Request keys for the local replicas that lack them, and let those that have all keys proceed."""
         for own in self._running.table.all():
             if own.going or own.stage is Stage.RESERVING:
                 continue
@@ -551,24 +573,26 @@ class Entrusting:
                 self._ask(own, lacking, now)
 
     def answered(self, peer: NodeId, answer: KeysAnswer, now: Instant) -> None:
-        """A holder sent keys, or the master says that there is none."""
+        """Store the keys that a holder sent, or give up if the master reports that no holder is online."""
         if answer.sealed:
             self._secrets.take(answer.service, answer.sealed)
             return
         own = self._running.table.of(answer.service)
         asked = own is not None and own.asked_s is not None and peer == self._obeyed(own.service).node
-        # A master that has just begun may not know yet who runs the service.
+        # A new master may not know yet which nodes run the service.
         if own is not None and asked and own.asked >= ATTEMPTS_LEAST:
             self._give_up(own, now)
 
     def readers_came(self, nodes: Sequence[NodeId]) -> None:
-        """Computers that can read secrets are here again: what failed for want of them may be tried at once."""
+        """Clear the backoff of services whose secrets these nodes can read, so that they can be retried at
+        once.
+        """
         for service in self._setting.catalogue.services():
             if any(key.node in nodes for secret in service.secrets for key in secret.keys):
                 self._running.backoff.forget(service.id)
 
     def due(self, timer: KeysDue, now: Instant) -> None:
-        """Ask again, or give up."""
+        """Repeat a replica's key request, or fail the replica if it has waited too long."""
         own = self._running.table.by_id(timer.replica)
         if own is None or own.going or own.asked_s is None or own.asked != timer.attempt:
             return
@@ -596,7 +620,7 @@ class Entrusting:
             own.detail = "waits for the keys of its secrets"
 
     def _why(self, lacking: tuple[SealedSecret, ...]) -> str:
-        """Which secrets did not come, and whose computers could give them."""
+        """Return a message that names the missing secrets and the nodes that could provide their keys."""
         named = ", ".join(secret.name for secret in lacking)
         holders = list(dict.fromkeys(key.node for secret in lacking for key in secret.keys))
         here = [node for node in holders if self._setting.presence.is_present(node)]
@@ -616,7 +640,10 @@ PARTNERS_PURPOSE = "running"
 
 
 class Executor:
-    """See the module's docstring. `secrets` are those of services that this node can read."""
+    """The executor agent, which runs replicas on this node as masters order and as the node's owner allows.
+
+    `secrets` gives access to the service secrets that this node can decrypt.
+    """
 
     def __init__(
         self, setting: Setting, holdings: ObjectsHere, secrets: SecretsHere, pens: Callable[[], PensHere]
@@ -633,19 +660,19 @@ class Executor:
         iterations = setting.config.iterations
         self._rhythm = Rhythm(iterations, iterations.orphans_at_s, setting.rng)
 
-    # What the API and the node read.
+    # Queries for the API and the core.
 
     def replicas(self) -> tuple[Replica, ...]:
-        """The replicas of this node as they are now, the oldest first."""
+        """Return the current state of this node's replicas, oldest first."""
         return tuple(self._running.shown(own) for own in self._running.table.all())
 
     def cpus_for(self, member: MemberId) -> float:
-        """The cores that a replica of this member may use here at most."""
+        """Return the most CPU cores that a replica of this member's service may use on this node."""
         gives = self._owner().contribution
         return (gives.share if gives.share and self._setting.sharer(member) is not None else gives).cpus
 
     def expected(self, now: Instant) -> list[SignedSpecification]:
-        """The services that run only once, elsewhere, whose object is here, and which this node would take."""
+        """Return the active single-replica services that could fail over to this node without a download."""
         running = self._running
         return [
             one.specification
@@ -658,54 +685,63 @@ class Executor:
         ]
 
     def room_for(self, service: ServiceId) -> Capacity:
-        """What a new version of the service would find here: what stops, and its own replica, make room."""
+        """Return the capacity available to a new version of the service, ignoring its own and stopping
+        replicas.
+        """
         return self._running.capacity(lambda own: not own.going and own.service != service)
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
-        """The master that this node's replica of the service obeys, or b""."""
+        """Return the master that the service's local replica follows, or b"" if there is no local replica."""
         own = self._running.table.of(service)
         return self._obeying.floors.obeyed(service).node if own is not None else NO_BALLOT.node
 
-    # What the pen asks for: `keeping.keeper.ProgramsHere`.
+    # The interface for volumes (`colla.core.volumes.controller.LocalPrograms`).
 
     def program(self, service: ServiceId) -> ProgramPhase:
+        """Return the phase of the local replica of a service with a volume."""
         return self._running.program(service)
 
     def lacks_keys(self, service: ServiceId) -> bool:
+        """Return whether this node lacks the key of any of the service's secrets."""
         return bool(self._secrets.lacking(service))
 
     def prepare(self, service: Service, holder: NodeId, now: Instant) -> None:
-        """A seat may have to run the program at any moment: it fetches the files ahead."""
+        """Fetch the service's files from the primary in advance, because a standby may have to run it at any
+        time.
+        """
         self._running.preseed(Preseed(service.id, service.specification.version, (holder,)), now)
 
     def end_program(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Stop the service's replica here, if it keeps data."""
+        """Stop the service's local replica without draining, if the service has a volume."""
         own = self._running.table.of(service)
         if own is not None and own.specification.keeps is not None and not own.going:
             self._running.stop(own, 0.0, why, now)
             self._flush(now)
 
     def await_pen(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Why a replica that waits for the pen has to wait on; empty: it is launched."""
+        """Set the reason why the local replica still waits for the primary lease, or launch it if `why` is
+        empty.
+        """
         own = self._running.table.of(service)
         if own is not None and own.stage is Stage.AWAITING and (not why or why != own.detail):
             if not why:
-                # The pen may come in the very step in which the owner says no, and before this has heard of that.
+                # The lease may arrive in the same step in which the owner withdraws permission, before the
+                # executor has seen that.
                 self._running.enforce(now)
             if own.stage is Stage.AWAITING and self._running.table.of(service) is own:
                 self._running.await_pen(own, why)
             self._flush(now)
 
-    # What it hears.
+    # Event handlers.
 
     def start(self, now: Instant) -> None:
-        """The node starts."""
+        """List the replicas that survived the last run, and start the periodic check for orphans."""
         self._running.survey()
         self._look_for_orphans_in(self._setting.config.supervision.orphans_interval_s, now)
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> None:
-        """The computer slept."""
+        """Drop stale master state after a sleep, and check which replicas still run."""
         self._obeying.clear()
         self._running.survey()
         self._flush(now)
@@ -714,7 +750,7 @@ class Executor:
     def from_dispatcher(
         self, peer: NodeId, message: InventoryQuery | Offer | StopOrder | Supervision, now: Instant
     ) -> None:
-        """A master orders something, or a dispatcher asks. Who cannot write down a ballot obeys none."""
+        """Handle a master's order or a dispatcher's query. A node with a full disk ignores both."""
         if self._setting.own.disk_full:
             return
         match message:
@@ -730,27 +766,27 @@ class Executor:
 
     @hears(StrandedQuery)
     def stranded(self, peer: NodeId, query: StrandedQuery, now: Instant) -> None:
-        """A user agent looks for what runs on without a master."""
+        """Tell a user agent whether a ready replica still runs here without a master."""
         own = self._running.table.of(query.service)
         replica = own.id if own is not None and own.stage is Stage.READY else None
         self._setting.outbox.send(peer, StrandedAnswer(query.service, replica), unbarriered=True)
 
     @hears(Preseed)
     def preseed(self, peer: NodeId, message: Preseed, now: Instant) -> None:
-        """A service may come here soon."""
+        """Fetch the files of a service that its master may soon place on this node."""
         if self._setting.may_master(message.service, peer):
             self._running.preseed(message, now)
         self._flush(now)
 
     @hears(KeysAnswer)
     def keys_answered(self, peer: NodeId, message: KeysAnswer, now: Instant) -> None:
-        """Somebody gives keys, or the master knows nobody who could."""
+        """Handle keys from a key holder, or the master's report that no holder is online."""
         self._entrusting.answered(peer, message, now)
         self._flush(now)
 
     @hears(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> None:
-        """A timer is due."""
+        """Pass an executor timer to the component that set it."""
         match timer:
             case HeldOfferDue():
                 self._obeying.held_offer_due(timer, now)
@@ -775,19 +811,19 @@ class Executor:
 
     @hears(ReplicaReady)
     def replica_ready(self, replica: ReplicaId, now: Instant) -> None:
-        """A replica serves."""
+        """Mark the replica as ready, and report that to its master."""
         self._running.ready(replica, now)
         self._flush(now)
 
     @hears(ReplicaUnhealthy)
     def replica_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        """A replica fails its health check."""
+        """Mark the replica as unhealthy, and report that to its master."""
         self._running.unhealthy(replica, why, now)
         self._flush(now)
 
     @hears(ReplicaWroteUnkept)
     def replica_wrote_unkept(self, replica: ReplicaId, folder: str, now: Instant) -> None:
-        """The service's owner is to know."""
+        """Warn the service's owner that the replica writes data to a directory that is not in a volume."""
         if (own := self._running.table.by_id(replica)) is not None:
             first, kept = ("", folder) if folder.startswith("~") else ("write to $COLLA_DATA and ", "/data")
             text = (
@@ -798,7 +834,7 @@ class Executor:
 
     @hears(ReplicaExited)
     def replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
-        """A replica ended by itself."""
+        """Record that the replica exited on its own, and report that to its master."""
         self._running.exited(replica, why, now)
         self._flush(now)
 
@@ -819,11 +855,11 @@ class Executor:
     def contribution_changed(self, now: Instant) -> None:
         self._running.enforce(now)
         self._running.mark_all_changed()
-        # Environments may have come: they know what they run.
+        # Newly attached environments may already run replicas.
         self._running.survey()
         self._flush(now)
 
-    # Steps.
+    # Helpers.
 
     def _look_for_orphans_in(self, seconds: float, now: Instant) -> None:
         self._epoch += 1
@@ -833,7 +869,7 @@ class Executor:
 
     def _owner(self) -> Owner:
         member = self._setting.membership.owner_of(self._setting.identity.node)
-        # Who was taken out of the group runs nothing for it any more.
+        # A node that was removed from the group runs nothing for it.
         given = self._setting.own.contribution if member is not None else GIVES_NOTHING
         own = self._setting.own
         return Owner(given, own.environments, member, own.isolation, own.unbounded)

@@ -1,7 +1,8 @@
-"""Where the replicas of a service are, and why: what a user agent asks, and what a dispatcher answers.
+"""Service discovery: how user agents learn where replicas run and why, and how dispatchers respond.
 
-The master answers with authority and tells its subscribers every change; a secondary gives what its master told it, any other
-dispatcher names the master that it knows. Nothing of this waits for a disk.
+The master responds authoritatively and pushes every change to its subscribers. A secondary responds with the
+state that it received from the master, and any other dispatcher names the master that it knows. These queries
+and responses never wait for a disk write.
 """
 
 from __future__ import annotations
@@ -41,9 +42,10 @@ NO_LINES: tuple[WhyLine, ...] = ()
 
 
 class Answering:
-    """What a dispatcher answers to user agents. Subscriptions expire after `location_ttl_s`; asking again renews them.
+    """The dispatcher's side of service discovery, which responds to the queries of user agents.
 
-    Invariant: at most `subscribers_max` subscriptions are kept over all services, those that expire first go first.
+    A subscription expires after `location_ttl_s` unless another query renews it. At most `subscribers_max`
+    subscriptions are kept across all services, and those that expire first are evicted first.
     """
 
     def __init__(self, setting: Setting, masteries: Masteries, supervisor: Supervisor) -> None:
@@ -54,7 +56,9 @@ class Answering:
         self._subscribers: dict[tuple[ServiceId, NodeId], float] = {}
 
     def locate(self, peer: NodeId, message: Locate, now: Instant) -> None:
-        """A user agent asks where a service is."""
+        """Send a user agent the service's locations, and subscribe it to changes if this node is the
+        master.
+        """
         mastery = self._masteries.of(message.service)
         if mastery is None or mastery.phase is not Phase.ACTING:
             self._setting.outbox.send(peer, self._second_hand(message.service, now), unbarriered=True)
@@ -66,14 +70,14 @@ class Answering:
         self._setting.outbox.send(peer, located, unbarriered=True)
 
     def location_failed(self, message: LocationFailed, now: Instant) -> None:
-        """A user agent could not reach a replica: have its executor report."""
+        """Request a fresh report from the executor of a replica that a user agent could not reach."""
         mastery = self._masteries.mine.get(message.service)
         for node, reported in mastery.replicas.items() if mastery is not None else ():
             if reported.replica.id == message.replica:
                 self._supervisor.probe(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Tell subscribers of the services whose locations changed."""
+        """Push the new locations to the subscribers of each service whose locations changed."""
         if not self._config.access.tell_changes:
             return
         for service, mastery in self._masteries.mine.items():
@@ -87,13 +91,15 @@ class Answering:
                     self._setting.outbox.send(node, located, unbarriered=True)
 
     def expire(self, now: Instant) -> None:
-        """Forget subscriptions that were not renewed, or are for services that are not mastered any more."""
+        """Drop subscriptions that have expired or whose service this node no longer masters."""
         for key, until_s in list(self._subscribers.items()):
             if until_s < now.boot_s or key[0] not in self._masteries.mine:
                 del self._subscribers[key]
 
     def explain(self, peer: NodeId, message: AskWhy, now: Instant) -> None:
-        """A user agent asks why replicas run where they run."""
+        """Send a user agent the reasons for the service's placement, or name the master if it is another
+        node.
+        """
         mastery = self._masteries.mine.get(message.service)
         if mastery is None:
             master = self._masteries.master(message.service, now)
@@ -130,7 +136,9 @@ class Answering:
             del self._subscribers[next(iter(self._subscribers))]
 
     def _lines(self, mastery: Mastery, now: Instant) -> list[WhyLine]:
-        """One line per node: those that run a replica, those asked, then the others by placement's judgement."""
+        """Return one line per node: those with a replica, those with an offer, then the rest in placement
+        order.
+        """
         lines: list[WhyLine] = []
         verdicts = self._supervisor.verdicts(mastery, now)
         by_node = {verdict.node: verdict for verdict in verdicts}
@@ -163,56 +171,62 @@ class Answering:
 
 
 class LocateService(Request, frozen=True):
-    """Ask the group where a service is. Answer: `ServiceLocated`, with what is known when the time is over."""
+    """A request to look up a service's replicas. Response: `ServiceLocated`, at the latest on timeout."""
 
     service: ServiceId
 
 
 class ServiceLocated(msgspec.Struct, frozen=True):
-    """The locations themselves are read by `UserAgent.locations`; `fresh`: the master answered in time."""
+    """The response to `LocateService`. Read the locations with `UserAgent.locations`.
+
+    `fresh` is true if the master responded in time.
+    """
 
     service: ServiceId
     fresh: bool
 
 
 class ExplainService(Request, frozen=True):
-    """Why do replicas run where they run, and what if the node `without` died now? Answer: `Explanation`."""
+    """A request for the reasons behind a service's placement. Response: `PlacementExplanation`.
+
+    If `without` is set, the response also predicts what would happen if that node failed now.
+    """
 
     service: ServiceId
     without: NodeId | None = None
 
 
 class RefreshDue(Timer, frozen=True):
-    """Ask again where a service is; stale when `epoch` is not the newest."""
+    """A timer for refreshing a service's locations. It is stale unless `epoch` is the latest."""
 
     service: ServiceId
     epoch: int
 
 
 class RequestDue(Timer, frozen=True):
-    """A request to a dispatcher has waited long enough."""
+    """A timer for retrying or ending a lookup that dispatchers have not responded to."""
 
     request: int
     attempt: int
 
 
 class KnownLocations(msgspec.Struct):
-    """What this user agent knows of one service's locations."""
+    """The user agent's cache entry for one service's locations."""
 
     interest_until_s: float
     epoch: int = 0
     asked: dict[NodeId, float] = {}
-    """Which dispatchers were asked, and when (boot clock): nobody else is believed."""
+    """The dispatchers that were queried, and when (boot clock). Responses from other nodes are ignored."""
     master: NodeId = NOBODY
     locations: tuple[Location, ...] = ()
     answered_s: float = -inf
     doubted_s: float = -inf
     stranded: dict[NodeId, ReplicaId | None] = {}
-    """The computers with full disks that were asked, and the replica that each says it runs on."""
+    """The queried nodes with full disks, and the replica that each still runs, if any."""
 
 
 class Asking(msgspec.Struct):
-    """A request of the API that waits for dispatchers."""
+    """An API request that is waiting for responses from dispatchers."""
 
     service: ServiceId
     explain: bool
@@ -222,12 +236,13 @@ class Asking(msgspec.Struct):
 
 
 class UserAgent:
-    """A member's door to the group: it resolves locations, and asks why things are as they are.
+    """The user agent, which resolves services to replica locations and requests placement explanations.
 
-    Locations are soft: those of a service in which somebody here is interested are asked from its master, who tells changes;
-    asking is repeated every `refresh_interval_s`, also from one other dispatcher, so that a new master is found when the old one
-    died. Locations on absent nodes are dropped at once. Between a master's death and its successor's first word the last known
-    locations stand: availability first.
+    Locations are soft state. For each service in use on this node, the user agent subscribes to the master's
+    updates. It repeats the query every `refresh_interval_s`, and also asks other dispatchers when the master
+    stops responding, so that it finds a new master. Locations on offline nodes are dropped at once. Between a
+    master's failure and its successor's first response, the last known locations stay in use, because
+    availability comes first.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -238,10 +253,10 @@ class UserAgent:
         self._rhythm = Rhythm(iterations, iterations.access_at_s, setting.rng)
         self._asking: dict[int, Asking] = {}
 
-    # What the API and the gateway read.
+    # Queries for the API and the gateway.
 
     def locations(self, service: ServiceId) -> tuple[Location, ...]:
-        """The live locations known now (perhaps none); present nodes only."""
+        """Return the cached locations of the service's replicas on online nodes, which may be none."""
         known = self._known.get(service)
         if known is None:
             return ()
@@ -256,21 +271,23 @@ class UserAgent:
         return tuple(item for item in its if self._setting.may_run(item.node, service))
 
     def master_of(self, service: ServiceId) -> NodeId:
-        """The master known now, or b""."""
+        """Return the service's cached master, or b"" if none is known."""
         known = self._known.get(service)
         return known.master if known is not None else NOBODY
 
     def look_for_master(self, service: ServiceId, now: Instant) -> NodeId:
-        """The same; locations of the service are kept fresh from now on, so that it is known soon."""
+        """Return the service's cached master or b"", and start watching the service so that it is
+        known soon.
+        """
         self.watch(service, now)
         return self.master_of(service)
 
     def is_watching(self, service: ServiceId) -> bool:
-        """Whether this user agent keeps the locations of the service fresh already."""
+        """Return whether this user agent is already keeping the service's locations fresh."""
         return service in self._known
 
     def watch(self, service: ServiceId, now: Instant) -> None:
-        """Somebody is interested: keep the locations of this service fresh for a while."""
+        """Keep the service's locations fresh for the next `interest_s` seconds."""
         known = self._known.get(service)
         until = now.boot_s + self._config.interest_s
         if known is not None:
@@ -283,7 +300,7 @@ class UserAgent:
         self._refresh(service, now)
 
     def location_failed(self, service: ServiceId, replica: ReplicaId, now: Instant) -> None:
-        """A location did not answer: hint at it to the master, and ask anew."""
+        """Report an unreachable replica to the master, and refresh the service's locations."""
         known = self._known.get(service)
         if known is None:
             return
@@ -291,11 +308,12 @@ class UserAgent:
             self._setting.outbox.send(known.master, LocationFailed(service, replica))
         pause_s = self._config.failed_refresh_s
         if now.boot_s - known.answered_s > pause_s and now.boot_s - known.doubted_s > pause_s:
-            # The master may have died together with the replica: others know its successor by now.
+            # The master may have failed together with the replica, and other dispatchers may know its
+            # successor.
             known.doubted_s = now.boot_s
             self._refresh(service, now, doubted=True)
 
-    # What changes around it.
+    # Changes in the node's state.
 
     @hears(Resumed)
     def resumed(self, gap_s: float, now: Instant) -> None:
@@ -305,7 +323,7 @@ class UserAgent:
 
     @hears(RefreshDue)
     def refresh_due(self, timer: RefreshDue, late_s: float, now: Instant) -> None:
-        """Ask anew while somebody is interested."""
+        """Refresh the service's locations, or drop them if nobody has used them recently."""
         known = self._known.get(timer.service)
         if known is not None and known.epoch == timer.epoch:
             if known.interest_until_s < now.boot_s:
@@ -336,14 +354,22 @@ class UserAgent:
 
     @hears(LocateService)
     def locate(self, request_id: int, request: LocateService, now: Instant) -> None:
-        """Raises `CollaError`: `not_a_member`, `not_found`."""
+        """Start looking up the service's locations for an API request.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
         self._check(request.service)
         self.watch(request.service, now)
         self._ask(request_id, Asking(request.service, False, now.boot_s + self._config.locate_timeout_s), now)
 
     @hears(ExplainService)
     def explain(self, request_id: int, request: ExplainService, now: Instant) -> None:
-        """Raises as `locate`."""
+        """Start asking the service's master for a placement explanation for an API request.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
         self._check(request.service)
         until_s = now.boot_s + self._config.locate_timeout_s
         self._ask(request_id, Asking(request.service, True, until_s, without=request.without), now)
@@ -356,7 +382,7 @@ class UserAgent:
     # Locations.
 
     def _dispatchers(self, service: ServiceId, known: NodeId) -> list[NodeId]:
-        """Whom to ask: the known master, the nearest dispatcher, one at random; distinct."""
+        """Return the distinct dispatchers to query: the known master, the nearest one, and a random one."""
         present = self._setting.dispatchers_for(service)
         if not present:
             return []
@@ -381,7 +407,9 @@ class UserAgent:
         self._setting.outbox.wake_in(pause, RefreshDue(service, known.epoch), now)
 
     def _locate(self, service: ServiceId, node: NodeId, now: Instant) -> None:
-        """Ask the node where the service is: its answers count for as long as it tells changes."""
+        """Query the node for the service's locations, and accept its responses until the subscription
+        expires.
+        """
         known = self._known.get(service)
         if known is not None:
             since_s = now.boot_s - self._config.location_ttl_s
@@ -390,7 +418,9 @@ class UserAgent:
         self._setting.outbox.send(node, Locate(service, True), unbarriered=True)
 
     def _ask_stranded(self, service: ServiceId) -> None:
-        """No master counts on a computer whose disk is full. What runs on there is better than nothing."""
+        """If no replica is known, query the nodes with full disks, whose replicas masters ignore but may
+        still serve.
+        """
         known, setting = self._known.get(service), self._setting
         if known is None or self._mastered(service, known):
             return
@@ -426,7 +456,7 @@ class UserAgent:
         if answer.master and answer.master != peer and answer.master != known.master:
             if answer.master not in self._setting.dispatchers_for(answer.service):
                 return
-            # The known one may have died a moment ago. What the other says of itself decides.
+            # The known master may have just failed, so let the other node's own response decide.
             if not known.master or stale:
                 known.master = answer.master
             self._locate(answer.service, answer.master, now)
@@ -475,7 +505,7 @@ class UserAgent:
         if asking is None or asking.attempt != timer.attempt:
             return
         if now.boot_s < asking.until_s:
-            # Perhaps nobody mastered the service yet, or a message was lost.
+            # The service may not have had a master yet, or a message was lost.
             asking.attempt += 1
             self._ask(timer.request, asking, now)
             return

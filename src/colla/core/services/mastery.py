@@ -1,32 +1,34 @@
-"""Who masters what: one `Mastery` for each active service, as one dispatcher knows it, whoever its master is.
+"""A dispatcher's state for each active service: its master, its election, and its replicas.
 
-Transitions of one mastery:
+Transitions of one mastership:
 
-    -                              the service is active                                 -> following
-    following                      it lacks a master, and it is this node's turn to try  -> asking      the witnesses, and what runs
-    following                      just activated, and this node's turn at once          -> claiming    no witness is needed
-    following                      its master hands it over to this node                 -> claiming
-    asking                         a witness heard the master lately                     -> following   held back until that would not count
-    asking                         all answered, or time over; the election contends     -> contending
-    asking                         all answered, or time over; it does not contend       -> claiming    its ballot is being persisted
-    contending                     the drawn wait is over                                -> claiming    its ballot is being persisted
-    asking, contending             there is a master after all, or another goes first    -> following
-    claiming                       Persisted                                             -> inventory   all dispatchers are told
-    claiming                       Persisted, but a higher ballot is known by now        -> following
-    inventory                      all executors answered, or `inventory_s` over         -> acting      only now anything is started
-    inventory, acting              another masters it by a higher ballot                 -> following   what runs goes on
-    claiming, inventory, acting    this node slept, or stalled                           -> following   what runs goes on
-    asking, contending             the service is activated anew                         -> following   whoever mastered it does no more
-    claiming, inventory, acting    the service is activated anew                         -> following   what runs goes on
-    following, asking, contending  the service is inactive                               -> -
-    claiming, inventory, acting    the service is inactive                               -> -           its executors see so themselves
+    -                              the service becomes active          -> following
+    following                      no master; this node's turn         -> asking      queries witnesses
+    following                      just activated; this node is first  -> claiming    needs no witness
+    following                      the master hands it over            -> claiming
+    asking                         a witness saw the master recently   -> following   waits for a timeout
+    asking                         survey over; contention election    -> contending
+    asking                         survey over; hashing election       -> claiming    persists its ballot
+    contending                     the random delay is over            -> claiming    persists its ballot
+    asking, contending             a master or a better rival exists   -> following
+    claiming                       Persisted                           -> inventory   announces its claim
+    claiming                       Persisted, but outbid meanwhile     -> following
+    inventory                      all executors replied, or timeout   -> acting      may start replicas
+    inventory, acting              a master has a higher ballot        -> following   replicas keep running
+    claiming, inventory, acting    this node slept or stalled          -> following   replicas keep running
+    asking, contending             the service is reactivated          -> following   old claims are void
+    claiming, inventory, acting    the service is reactivated          -> following   replicas keep running
+    following, asking, contending  the service becomes inactive        -> -
+    claiming, inventory, acting    the service becomes inactive        -> -           executors stop replicas
 
-The dispatcher owns the masteries; `election` moves them until they are this node's, `agreement` tells other dispatchers of them,
-`supervision` keeps the replicas of those that are this node's. All of it is soft: a restarted master masters nothing.
+The dispatcher owns this state. `election` advances it until this node is master, `master_protocol` shares it
+with other dispatchers, and `supervision` maintains the replicas of the services that this node masters. All
+of it is soft state, so a restarted node masters nothing.
 
-Invariants: the known ballot of a service never decreases while it is active, and is of its newest activation; a claim refreshes only if its master hears this node
-(`Setting.hears_me`), hearsay neither raises nor refreshes it. A node that is heard by heartbeats but restarted, carries no dispatcher any more or has not
-claimed for `claim_stale_s` is no master.
+Invariants: while a service is active, its known ballot never decreases and belongs to its latest activation.
+A claim counts only if its master has a liveness proof (`Context.has_liveness_proof`); reports from third
+parties neither raise nor refresh the ballot. A node that sends heartbeats is still no master if it has
+restarted, runs no dispatcher anymore, or has not claimed the service for `claim_stale_s`.
 """
 
 from __future__ import annotations
@@ -46,17 +48,19 @@ from colla.model.location import NO_BALLOT, Ballot, Location, Replica, ReplicaPh
 
 NOBODY = NodeId(b"")
 DOUBTED_AFTER = 1.5
-"""Times `hearsay_s`, after which the master is asked to confirm: the answer comes well before that."""
+"""An unconfirmed master expires after this multiple of `unconfirmed_master_s`, which leaves ample time for
+its confirmation to arrive.
+"""
 EARLY_MAX = 512
-"""Claims of services that this node's catalogue does not show active yet, at most so many."""
+"""The most claims that are kept for services that the local catalog does not show as active yet."""
 SERVING = (ReplicaPhase.READY, ReplicaPhase.DRAINING)
 
 
-# What is known of one service.
+# The state of one service.
 
 
 class Phase(enum.StrEnum):
-    """Where a mastery stands; see the transitions above."""
+    """This dispatcher's phase for one service. The module docstring lists the transitions."""
 
     FOLLOWING = "following"
     ASKING = "asking"
@@ -67,51 +71,58 @@ class Phase(enum.StrEnum):
 
 
 class Mastery(msgspec.Struct):
-    """One active service. When this node has to begin anew with it, there is another struct: so what waited for a disk finds out."""
+    """This dispatcher's state for one active service, whichever node is its master.
+
+    A reset replaces the whole object, so that the callback of a pending disk write can detect that it is
+    stale.
+    """
 
     service: ServiceId
     since_s: float
-    """When (boot clock) it was activated, or since when its master is unknown."""
+    """The boot clock time at which the service was activated, or since which its master has been unknown."""
     activated: bool = False
-    """Whether it was seen to become active: then nobody can have mastered it before."""
+    """Whether this node saw the activation happen, in which case the service cannot have had a master yet."""
     phase: Phase = Phase.FOLLOWING
     ballot: Ballot = NO_BALLOT
-    """The highest one of this activation that its own node claimed here: this node's own while it masters the service."""
-    known: Known | None = None
-    """Who else masters it, or did before this node."""
+    """The highest ballot of this activation that its own node claimed directly.
 
-    # While this node tries to become master.
+    It is this node's ballot while this node is master.
+    """
+    known: Known | None = None
+    """The other node that is master, or that was master before this node."""
+
+    # State while this node is a candidate.
     hold_until_s: float = -inf
     survey: Survey | None = None
-    """Until the inventory is done."""
+    """The witness survey, which is kept until the inventory is complete."""
     contending: Contending | None = None
 
-    # While this node is master: what runs.
+    # State while this node is master: the replicas.
     replicas: dict[NodeId, Reported] = {}
     offers: dict[NodeId, PendingOffer] = {}
     refusals: dict[NodeId, Refused] = {}
     holders: dict[NodeId, bool] = {}
-    """Whether an executor has the service's object."""
+    """Whether each executor has the service's object."""
     preseeded: dict[NodeId, int] = {}
     preseed_s: float = -inf
-    """When (boot clock) to look again who should get the object ahead."""
+    """The boot clock time of the next check for an executor that should prefetch the object."""
     wanted: int = 0
-    """How many replicas the owner asked for when this was looked at last."""
+    """The desired number of replicas at the last reconciliation."""
     surplus_since_s: float | None = None
     short_since_s: float | None = None
     told_missing: int = 0
     trim_now: bool = False
     failed: dict[NodeId, tuple[Replica, float]] = {}
-    """The replica that failed last on each of a few nodes, and when (boot clock)."""
+    """The last failed replica on each of a few nodes, and when it failed (boot clock)."""
     history: list[str] = []
-    """What happened lately, for `colla why`."""
+    """Recent events as text, for `colla why`."""
 
-    # While this node is master: what others are told.
+    # State while this node is master: what it has sent to other nodes.
     located: tuple[Location, ...] | None = None
-    """Where user agents were told last that replicas are."""
+    """The locations that were last pushed to user agents."""
     secondaries: tuple[NodeId, ...] = ()
     shown: tuple[Replica, ...] = ()
-    """What secondaries are to know of the replicas, in this `revision`."""
+    """The replica list that secondaries receive in the current `revision`."""
     revision: int = 0
     told_revision: int = -1
     handed_to: NodeId = NOBODY
@@ -119,59 +130,63 @@ class Mastery(msgspec.Struct):
     reclaimed_s: float = -inf
     met_s: float = -inf
     denied: dict[NodeId, None] = {}
-    """Dispatchers that answered a claim of this mastery, and do not master the service themselves."""
+    """The dispatchers that responded to this node's claim and said that they do not master the service."""
 
     @property
     def beyond(self) -> Ballot:
-        """Ballots from here on are of activations that this node has not heard of from their owner: they do not count yet."""
+        """The lowest ballot of the next activation.
+
+        Ballots from here on are invalid until the catalog shows it.
+        """
         return first_ballot(self.ballot.epoch + 1)
 
     @property
     def is_mine(self) -> bool:
-        """Whether this node masters the service."""
+        """Whether this node is the service's master."""
         return self.phase in (Phase.INVENTORY, Phase.ACTING)
 
     @property
     def knowledge(self) -> MasterKnowledge | None:
-        """What another master told of the service last."""
+        """The latest state that another master sent for the service, or None."""
         return self.known.knowledge if self.known is not None else None
 
     def follow(self) -> None:
-        """This node does not try to become master (any more)."""
+        """Abandon any attempt by this node to become master."""
         self.phase, self.survey, self.contending = Phase.FOLLOWING, None, None
 
     def running(self) -> int:
-        """How many replicas are ready."""
+        """Return how many of the service's replicas are serving requests."""
         return sum(1 for one in self.replicas.values() if one.replica.phase in SERVING)
 
     def placed(self) -> tuple[NodeId, ...]:
-        """Where replicas are, or are offered, sorted."""
+        """Return the nodes that have a replica or a pending offer, sorted."""
         return tuple(sorted({**self.replicas, **self.offers}))
 
     def location(self, node: NodeId) -> Location:
-        """Where the replica at `node` can be reached."""
+        """Return the location of the service's replica on `node`."""
         return Location(self.service, self.replicas[node].replica.id, node)
 
 
 class VacancyKind(enum.StrEnum):
-    """Why a dispatcher holds that an active service has no master."""
+    """The reason why a dispatcher believes that an active service has no master."""
 
     ACTIVATED = "activated"
-    """It was activated just now; nobody ever mastered this activation."""
+    """The service was just activated, so this activation has never had a master."""
     UNKNOWN = "unknown"
-    """This dispatcher has heard of none (it just started, or lost track)."""
+    """This dispatcher knows of no master, because it just started or lost track."""
     SILENT = "silent"
-    """Its master has not been heard, or has not claimed it, for a while."""
+    """The master has been silent, or has not claimed the service, for too long."""
     GONE = "gone"
-    """Its master is absent, or carries no dispatcher any more."""
+    """The master is offline or no longer runs a dispatcher."""
     RELEASED = "released"
-    """Its master left, restarted, or said that it masters the service no more."""
+    """The master left, restarted, or announced that it no longer masters the service."""
 
 
 class Vacancy(msgspec.Struct, frozen=True):
-    """An active service without a master. `since_s` (boot clock): when it was last heard, or the lack was seen.
+    """Describes an active service's lack of a master.
 
-    `master` is who had it (b"" for nobody), `secondary` whether this node is among the master's secondaries.
+    `since_s` (boot clock) is the last contact with the master, or when the vacancy was detected. `master` is
+    the previous master, or b"" if there is none. `secondary` is true if this node is one of its secondaries.
     """
 
     kind: VacancyKind
@@ -181,26 +196,34 @@ class Vacancy(msgspec.Struct, frozen=True):
 
 
 class Known(msgspec.Struct):
-    """Another dispatcher as master. `claimed_s`: when a claim of it last counted; `start`: its node's start number then."""
+    """What this node knows about another dispatcher as a service's master.
+
+    `claimed_s` is the boot clock time of its last valid claim, and `start` is its node's start number at that
+    time.
+    """
 
     ballot: Ballot
     claimed_s: float = -inf
     start: int = 0
     knowledge: MasterKnowledge | None = None
-    """What it told this node, as its secondary."""
+    """The state that the master sent to this node as its secondary."""
     released_s: float | None = None
     gone_s: float | None = None
     learned_s: float = inf
-    """When a third party said so; what its own node never confirms does not count for long."""
+    """The boot clock time at which a third party reported this master.
+
+    Such a report expires unless the master confirms it.
+    """
     asked: bool = False
-    """Whether its node was asked to confirm that."""
+    """Whether the reported master has been asked to confirm."""
 
 
 class Survey(msgspec.Struct):
-    """What all present executors and some dispatchers (the witnesses) are asked about a service without a master.
+    """A candidate's query to all online executors and some dispatchers (the witnesses) before it claims.
 
-    One question serves two purposes: who heard its master, and what runs; so a successor has its inventory by the time it has its
-    ballot. An answer counts once per node and only from a node that was asked; who was heard in another `epoch` says nothing of this one.
+    The responses show both whether the old master is alive and which replicas run, so the new master has its
+    inventory by the time its ballot is durable. Only one response per queried node counts, and ballots of
+    another `epoch` are ignored.
     """
 
     vacancy: Vacancy
@@ -213,19 +236,19 @@ class Survey(msgspec.Struct):
     given_up: dict[NodeId, None] = {}
 
     def unanswered(self) -> list[NodeId]:
-        """Executors and dispatchers from which an answer is still expected; the lost master's node is not one."""
+        """Return the nodes whose responses are still expected, which never include the lost master."""
         waiting = [node for node in self.executors if node not in self.entries]
         waiting += [node for node in self.dispatchers if node not in self.witnesses]
         return [node for node in dict.fromkeys(waiting) if not self._is_over(node)]
 
     def is_complete(self) -> bool:
-        """Whether all executors that are still expected to answer have done so."""
+        """Return whether all executors that are still expected to respond have responded."""
         return all(node in self.entries or self._is_over(node) for node in self.executors)
 
     def give_up_silent(self, *, executors: bool) -> None:
-        """Who did not answer until now is not waited for (an answer still counts when it comes).
+        """Stop waiting for nodes that have not responded. A late response still counts.
 
-        Without `executors` those are waited for: only they can tell what runs there.
+        If `executors` is false, keep waiting for executors, because only they know what they run.
         """
         for node in self.unanswered():
             if executors or node not in self.executors:
@@ -237,13 +260,15 @@ class Survey(msgspec.Struct):
         return [answer for answer in answers if answer[1].epoch == self.epoch and not answer[1].excessive]
 
     def ballot(self) -> Ballot:
-        """The highest ballot that anybody named."""
+        """Return the highest valid ballot in any response."""
         return max((ballot for _, ballot in self._answers()), default=NO_BALLOT)
 
     def heard(self) -> list[tuple[float, Ballot]]:
-        """How long ago whom the witnesses heard, for each that heard a master at all.
+        """Return (seconds since contact, master's ballot) for each witness that has had contact with a
+        master.
 
-        Who obeyed a master hears its node also after it stepped down: what that says of itself counts more.
+        A master that has itself denied being master is excluded, because executors still receive its
+        heartbeats after it steps down.
         """
         return [item for item in self._answers() if item[0] >= 0 and not self._is_denied(item[1].node)]
 
@@ -251,13 +276,17 @@ class Survey(msgspec.Struct):
         return node == self.vacancy.master or node in self.given_up
 
     def _is_denied(self, node: NodeId) -> bool:
-        """Whether that node itself answered that it does not master the service."""
+        """Return whether the node itself responded that it does not master the service."""
         answer = self.witnesses.get(node)
         return answer is not None and (answer.ballot.node != node or answer.heard_age_s < 0)
 
 
 class Contending(msgspec.Struct):
-    """This dispatcher's part in a negotiation: the wait that it drew, and whom it told since when: whose word counted by then?"""
+    """This dispatcher's state in a contention round.
+
+    `wait_s` is its random delay, which ends at `until_s` (boot clock). `answered` holds the rivals that were
+    sent this delay, and whether each had a liveness proof at the time.
+    """
 
     wait_s: float
     until_s: float
@@ -265,9 +294,10 @@ class Contending(msgspec.Struct):
 
 
 class Reported(msgspec.Struct):
-    """One replica as last reported. `ballot` is what its executor obeyed then; `phase_since_s` on the boot clock.
+    """One replica as its executor last reported it. Times are in seconds of the boot clock.
 
-    `ordered_s`: when it was last told to stop; `resend_s`: when to tell it again; `spare`: started for a doubtful one.
+    `ballot` is the ballot that the executor followed then. `stop_ordered_s` is when the replica was told to
+    stop, and `resend_s` when to repeat that order. `spare` is true if it was started for a suspect replica.
     """
 
     replica: Replica
@@ -280,7 +310,7 @@ class Reported(msgspec.Struct):
 
 
 class PendingOffer(msgspec.Struct):
-    """An offer that is not answered yet."""
+    """An offer of a replica to which the executor has not responded yet."""
 
     offer: int
     version: int
@@ -291,20 +321,20 @@ class PendingOffer(msgspec.Struct):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """Why a node did not take a replica, and from when on to ask it again (boot clock)."""
+    """Why an executor did not take a replica, and the boot clock time from which to ask it again."""
 
     code: str
     reason: str
     retry_s: float
 
 
-# What is known of all services.
+# The state of all services.
 
 
 class Masteries:
-    """All masteries, and what follows from what was heard of their masters.
+    """Tracks the master of every active service, and detects when a service has none.
 
-    `mine` are those of which this node is master, in the order in which it became that.
+    `mine` holds the services that this node masters, in the order in which it became their master.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -314,20 +344,25 @@ class Masteries:
         self.mine: dict[ServiceId, Mastery] = {}
         self._early: dict[ServiceId, tuple[Ballot, float]] = {}
         self._partners: dict[NodeId, None] | None = None
-        """What `partners` answers, until something changes: it is asked after every step."""
+        """The cached result of `partners`, which is called after every step."""
 
     def of(self, service: ServiceId) -> Mastery | None:
-        """None when the service is not active."""
+        """Return the service's mastership state, or None if the service is not active."""
         return self._all.get(service)
 
     def all(self) -> list[Mastery]:
-        """Sorted by service."""
+        """Return the mastership state of all active services, sorted by service id."""
         return [self._all[service] for service in sorted(self._all)]
 
     def begin(
         self, service: ServiceId, epoch: int, now: Instant, *, activated: bool, listen_s: float = 0.0
     ) -> None:
-        """The service is active, by the activation `epoch`. `listen_s`: how long not to count the lack of a master yet."""
+        """Start tracking a service that is active in the activation `epoch`.
+
+        Args:
+            activated: Whether the activation has just happened, so that there cannot be a master yet.
+            listen_s: How long, in seconds, to wait before the lack of a master counts.
+        """
         before = self._all.get(service)
         if before is not None and before.ballot.epoch != epoch:
             self.end(service)
@@ -339,18 +374,21 @@ class Masteries:
             self.claimed(service, ballot, now)
 
     def end(self, service: ServiceId) -> None:
-        """The service is inactive or eliminated."""
+        """Stop tracking a service that is inactive or removed."""
         self._all.pop(service, None)
         self.mine.pop(service, None)
         self._partners = None
 
     def take(self, mastery: Mastery) -> None:
-        """This node masters the service from now on."""
+        """Record that this node is now the service's master, starting with the inventory phase."""
         mastery.phase, mastery.contending = Phase.INVENTORY, None
         self.mine[mastery.service] = mastery
 
     def step_down(self, mastery: Mastery, why: str, now: Instant) -> None:
-        """This node masters the service no more, and knows of no other master yet; what runs goes on."""
+        """Record that this node no longer masters the service, and publish the reason.
+
+        Its replicas keep running.
+        """
         service, known = mastery.service, mastery.known
         if known is not None and known.ballot.node == self._setting.me:
             known, self._partners = None, None
@@ -360,17 +398,23 @@ class Masteries:
         self._setting.outbox.notify("stepped_down", text, service=service, node=self._setting.me)
 
     def forget_masters(self, why: str, now: Instant, listen_s: float) -> None:
-        """This node slept, or stalled: it masters nothing, and knows no masters; the ballots count on."""
+        """Step down from all services and forget all known masters, as after a sleep.
+
+        The ballots are kept.
+        """
         for service in sorted(self.mine):
             self.step_down(self.mine[service], why, now)
         self._partners = None
         for service, mastery in self._all.items():
             self._all[service] = Mastery(service, now.boot_s + listen_s, ballot=mastery.ballot)
 
-    # What is heard.
+    # Recording what peers report.
 
     def hearsay(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """A third party says so: that node is waited for a while, and any claim counts more. Returns whether it was news."""
+        """Record a master that a third party reported, and return whether the report was new.
+
+        The reported master is trusted for a limited time, and any direct claim takes precedence.
+        """
         mastery = self._all.get(service)
         if mastery is None or not ballot.node or not mastery.ballot <= ballot < mastery.beyond:
             return False
@@ -383,7 +427,11 @@ class Masteries:
         return True
 
     def claimed(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """The ballot's own node, which hears this one, claims it. Returns whether nothing higher is known."""
+        """Record a claim that came directly from the ballot's node, which has a liveness proof.
+
+        Returns:
+            True if the claim is authorized and no higher ballot is known.
+        """
         mastery = self._all.get(service)
         if mastery is None or ballot >= mastery.beyond:
             self._claimed_early(service, ballot, now)
@@ -402,7 +450,7 @@ class Masteries:
         return True
 
     def learn(self, message: MasterKnowledge, now: Instant) -> None:
-        """The master tells what it knows."""
+        """Record a master's claim, and store the state that it sent to this node as a secondary."""
         known_before = self.claimed(message.service, message.ballot, now)
         mastery = self._all.get(message.service)
         if known_before and mastery is not None and mastery.known is not None:
@@ -410,7 +458,11 @@ class Masteries:
             self._partners = None
 
     def released(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """The master that had made this node its secondary claims the service no more. Returns whether that was news."""
+        """Record that a master has dropped a service for which this node is a secondary.
+
+        Returns:
+            False if this node is not a secondary under that ballot, so that nothing was recorded.
+        """
         mastery = self._all.get(service)
         known = mastery.known if mastery is not None else None
         if mastery is None or known is None or known.ballot != ballot or not self.is_secondary(mastery):
@@ -420,7 +472,9 @@ class Masteries:
         return True
 
     def _claimed_early(self, service: ServiceId, ballot: Ballot, now: Instant) -> None:
-        """Mastership travels faster than the catalogue sometimes: whoever learns of the service late must not claim."""
+        """Keep a claim that arrived before the catalog update, so that this node does not claim the service
+        too.
+        """
         if ballot < self._early.get(service, (NO_BALLOT, 0.0))[0]:
             return
         self._early.pop(service, None)
@@ -428,10 +482,10 @@ class Masteries:
         if len(self._early) > EARLY_MAX:
             del self._early[next(iter(self._early))]
 
-    # What follows.
+    # Derived state.
 
     def master(self, service: ServiceId, now: Instant) -> NodeId:
-        """The node believed to master the service, perhaps this one, or b""."""
+        """Return the node believed to master the service, which may be this node, or b"" if there is none."""
         mastery = self._all.get(service)
         if mastery is None:
             return NOBODY
@@ -441,12 +495,12 @@ class Masteries:
         return known.ballot.node if known is not None and self.vacancy(mastery, now) is None else NOBODY
 
     def is_secondary(self, mastery: Mastery) -> bool:
-        """Whether the service's master has made this node its secondary."""
+        """Return whether the service's master has chosen this node as a secondary."""
         knowledge = mastery.knowledge
         return knowledge is not None and self._setting.me in knowledge.secondaries
 
     def vacancy(self, mastery: Mastery, now: Instant) -> Vacancy | None:
-        """Whether the service lacks a master as far as this node (which does not master it) can tell."""
+        """Return why the service seems to have no master, or None if another node masters it."""
         known = mastery.known
         if known is None or known.ballot.node == self._setting.me:
             fresh = mastery.activated and known is None
@@ -468,7 +522,9 @@ class Masteries:
         return None
 
     def next_look_s(self, mastery: Mastery, now: Instant) -> float:
-        """When (boot clock) the service's master could first be found silent, if nothing is heard until then."""
+        """Return the earliest boot clock time at which the master could count as lost if no message
+        arrives.
+        """
         known = mastery.known
         if known is None:
             return inf
@@ -482,7 +538,10 @@ class Masteries:
         return now.boot_s + max(0.0, self._config.heard_master_s - self._silence_s(known, now))
 
     def to_confirm(self, mastery: Mastery, now: Instant) -> NodeId:
-        """The node of whom only others have said for a while that it masters the service; asked for once, else b""."""
+        """Return, only once, a master that third parties reported and that should now confirm.
+
+        Otherwise return b"".
+        """
         known = mastery.known
         if known is None or known.asked or now.boot_s < known.learned_s + self._config.hearsay_s:
             return NOBODY
@@ -490,7 +549,10 @@ class Masteries:
         return known.ballot.node if known.claimed_s == -inf else NOBODY
 
     def master_silence_s(self, mastery: Mastery, asker: NodeId, now: Instant) -> float:
-        """How long ago this node heard the service's master (negative: never). The asker itself does not count."""
+        """Return the seconds since the last contact with the service's master.
+
+        The result is negative if there was no contact, the master is lost, or the master is `asker` itself.
+        """
         known = mastery.known
         if known is None or known.ballot.node == asker or self._lost(known, now) is not None:
             return -1.0
@@ -498,7 +560,7 @@ class Masteries:
         return -1.0 if silence_s == inf else silence_s
 
     def partners(self) -> dict[NodeId, None]:
-        """The masters and fellow secondaries of all services of which this node is a secondary."""
+        """Return the masters and other secondaries of all services for which this node is a secondary."""
         if self._partners is None:
             self._partners = {}
             for known in (one.knowledge for one in self._all.values() if self.is_secondary(one)):
@@ -508,7 +570,9 @@ class Masteries:
         return self._partners
 
     def _silence_s(self, known: Known, now: Instant) -> float:
-        """For how long nothing that counts was heard of that master (infinite: it is none any more)."""
+        """Return the seconds since the last valid sign of the master, or infinity if it is no longer
+        master.
+        """
         if known.released_s is not None or self._restarted(known):
             return inf
         master = known.ballot.node
@@ -521,16 +585,16 @@ class Masteries:
         return max(silence_s, echo_age_s) if echo_age_s > self._config.echo_silence_s else silence_s
 
     def _doubted_at_s(self, known: Known) -> float:
-        """From when on (boot clock) not to believe that somebody masters a service who never said so here."""
+        """Return the boot clock time at which a master that never claimed directly stops being trusted."""
         return known.learned_s + DOUBTED_AFTER * self._config.hearsay_s if known.claimed_s == -inf else inf
 
     def _lost(self, known: Known, now: Instant) -> VacancyKind | None:
-        """What can be told without listening: the master's node is gone, restarted, or released the service."""
+        """Return the kind of vacancy if the master is offline, has restarted or has released the service."""
         entry = self._setting.presence.entry(known.ballot.node)
         if entry is not None and entry.phase is PresencePhase.LEFT:
             return VacancyKind.RELEASED
         if known.ballot.node not in self._setting.dispatchers():
-            # Its claim may be faster than the news that its node is here.
+            # A claim may arrive before the news that its node is online.
             fresh = now.boot_s - known.claimed_s < self._config.heard_master_s
             return None if fresh else VacancyKind.GONE
         if known.released_s is not None or self._restarted(known):

@@ -1,6 +1,6 @@
-"""What nodes say to each other about services.
+"""The messages that nodes exchange about services.
 
-Whose word about mastership counts, and whom an executor obeys, is judged by who hears whom (`Setting.hears_me`).
+Mastership claims and orders count only if their sender has a liveness proof (`Context.has_liveness_proof`).
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ NOT_ENTRUSTED = "the service's owner lets other computers run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
 
-# Dispatchers among themselves: who masters which service.
+# Messages between dispatchers about mastership.
 
 
 class Claim(Message, frozen=True, tag="claim"):
-    """I master the service by this ballot; `running` replicas are ready under me. Told to all present dispatchers
-    at a take-over and to another master when two meet. Answered by `ClaimAnswer`.
+    """A dispatcher's claim that it masters the service with `ballot` and has `running` ready replicas.
+
+    It is sent to all online dispatchers after an election, and to a competing master. Response:
+    `ClaimResponse`.
     """
 
     service: ServiceId
@@ -38,8 +40,11 @@ class Claim(Message, frozen=True, tag="claim"):
 
 
 class ClaimAnswer(Message, frozen=True, tag="claim!"):
-    """`ballot` is the highest that the answering dispatcher knows of, `mastering` whether it is its own and acting;
-    `counted` is false when the claim lacked a fresh echo: then it is repeated with one.
+    """The response to `MasterClaim`.
+
+    `ballot` is the highest ballot that the sender knows, and `mastering` is true if the sender masters the
+    service itself. `counted` is false if the claim lacked a fresh liveness proof, in which case the master
+    repeats it.
     """
 
     service: ServiceId
@@ -49,13 +54,16 @@ class ClaimAnswer(Message, frozen=True, tag="claim!"):
 
 
 class MasterQuery(Message, frozen=True, tag="mas?"):
-    """Did you hear the service's master lately? A question to witnesses before claiming."""
+    """A candidate's query to a witness: when did it last have contact with the service's master?"""
 
     service: ServiceId
 
 
 class MasterAnswer(Message, frozen=True, tag="mas!"):
-    """`heard_age_s` ago this node heard the master with this ballot (negative: never, or it does not hear me)."""
+    """The response to `MasterQuery`: the sender last had contact with `ballot`'s master `contact_age_s` ago.
+
+    A negative age means that there was no contact, or that the master does not receive the sender's messages.
+    """
 
     service: ServiceId
     ballot: Ballot
@@ -63,7 +71,10 @@ class MasterAnswer(Message, frozen=True, tag="mas!"):
 
 
 class MasteryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """One mastered service. `revision` is that of the knowledge which its secondaries should have."""
+    """A service and its master's ballot.
+
+    `revision` is the `MasterState` revision that secondaries should have.
+    """
 
     service: ServiceId
     ballot: Ballot
@@ -71,9 +82,9 @@ class MasteryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Mastership(Message, frozen=True, tag="rule"):
-    """From a master's node to a secondary's, once per interval, for all services that the two share.
+    """A master's periodic list of all services for which the receiver is its secondary.
 
-    `entries` is empty when they are those of the last message with the same `digest`.
+    `entries` is empty if it is unchanged since the last message with the same `digest`.
     """
 
     digest: bytes
@@ -81,8 +92,10 @@ class Mastership(Message, frozen=True, tag="rule"):
 
 
 class MastershipAnswer(Message, frozen=True, tag="rule!"):
-    """Sent when something is amiss: the digest is `unknown` here, the secondary `wants` the knowledge of some
-    services, or knows higher ballots (`refused`).
+    """A secondary's response to `MastershipList`, normally sent only if something is wrong.
+
+    `unknown` means that it does not know the digest. `wants` lists the services whose state it needs, and
+    `refused` the higher ballots that it knows.
     """
 
     unknown: bool
@@ -91,7 +104,7 @@ class MastershipAnswer(Message, frozen=True, tag="rule!"):
 
 
 class MasterKnowledge(Message, frozen=True, tag="know"):
-    """What a master tells its secondaries, on every change: who they are and what runs where."""
+    """The state that a master sends to its secondaries on every change: the secondaries and the replicas."""
 
     service: ServiceId
     ballot: Ballot
@@ -101,7 +114,10 @@ class MasterKnowledge(Message, frozen=True, tag="know"):
 
 
 class HandOver(Message, frozen=True, tag="hand"):
-    """Take this service over from me. With a `fingerprint`, only if your catalogue has the same."""
+    """A master's request that the receiver take over the service.
+
+    If `fingerprint` is not empty, the receiver accepts only if its catalog has the same fingerprint.
+    """
 
     service: ServiceId
     ballot: Ballot
@@ -109,9 +125,9 @@ class HandOver(Message, frozen=True, tag="hand"):
 
 
 class Bequest(Message, frozen=True, tag="left"):
-    """I master this service no more, and had replicas started on these nodes: whoever masters it should ask them.
+    """A former master's list of the nodes on which it started replicas, for the new master to query.
 
-    Who does not master it either passes it on, once, to the master that it knows.
+    A receiver that is not the master forwards the hint once, to the master that it knows.
     """
 
     service: ServiceId
@@ -120,20 +136,29 @@ class Bequest(Message, frozen=True, tag="left"):
 
 
 class Contention(Message, frozen=True, tag="cont"):
-    """I contend for a service without a master and wait `wait_s`; only a smaller (wait, node id) silences."""
+    """A candidate's announcement that it will claim the service after `wait_s` seconds.
+
+    The candidate with the smallest (`wait_s`, node id) wins.
+    """
 
     service: ServiceId
     wait_s: float
 
 
 class MasterSummary(Message, frozen=True, tag="who?"):
-    """A digest over all that this dispatcher knows of who masters what. Unequal: answered by `MasterDelta`."""
+    """A gossip digest of all masters that the sender knows.
+
+    A receiver that differs responds with `MasterDelta`.
+    """
 
     digest: bytes
 
 
 class MasterDelta(Message, frozen=True, tag="who!"):
-    """The ballots known, or, when `mine`, those that the sender masters by now. `reply` asks for the others'."""
+    """The ballots that the sender knows or, if `mine` is true, those with which it masters services itself.
+
+    `reply` asks the receiver to respond with the ballots that the sender lacks.
+    """
 
     entries: tuple[MasteryEntry, ...]
     mine: bool
@@ -141,19 +166,23 @@ class MasterDelta(Message, frozen=True, tag="who!"):
 
 
 class ExcessiveBallot(Message, frozen=True, tag="term"):
-    """To who may activate the service: the node of this ballot claimed it here, and nobody can claim above it."""
+    """A report that the ballot's node claimed a term that no node can outbid.
+
+    It is sent to nodes that may reactivate the service.
+    """
 
     service: ServiceId
     ballot: Ballot
 
 
-# Masters and executors.
+# Messages between masters and executors.
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True):
-    """What an executor's owner gives and what replicas have reserved of it. `disk_free_bytes` for objects.
+    """The resources that an executor contributes, and how much of them its replicas have reserved.
 
-    `cpus_reserved` is what they expect to use: it spreads them, and keeps nobody out.
+    `disk_free_bytes` is the space left for objects. `cpus_reserved` is the replicas' expected use; it affects
+    placement scores but never excludes a replica.
     """
 
     cpus: float
@@ -166,14 +195,20 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InventoryQuery(Message, frozen=True, tag="inv?"):
-    """What runs there of these services? Binds to nothing; asked before claiming, and again before launching."""
+    """A dispatcher's query for an executor's replicas of these services.
+
+    It commits neither side to anything.
+    """
 
     services: tuple[ServiceId, ...]
 
 
 class InventoryEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One service on one executor: its replica there, the ballot obeyed, how long ago that master was heard
-    (negative: never, or it does not hear the executor), and whether the service's object is on disk.
+    """An executor's state for one service: its replica, the ballot that it follows, and whether it has the
+    files.
+
+    `contact_age_s` is the time since the last contact with that ballot's master. It is negative if there was
+    no contact, or if the master does not receive the executor's messages.
     """
 
     service: ServiceId
@@ -184,9 +219,10 @@ class InventoryEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InventoryAnswer(Message, frozen=True, tag="inv!"):
-    """Every executor answers, also one that runs nothing. `ready` is false until it has surveyed its replicas.
+    """The response to `InventoryQuery`, which an executor sends even if it runs nothing.
 
-    Also sent unasked, to all dispatchers, for replicas that no master supervises: so their master learns of them.
+    `ready` is false until the executor has listed its replicas after a start. Executors also send this
+    message unprompted to all dispatchers for replicas that no master supervises.
     """
 
     entries: tuple[InventoryEntry, ...]
@@ -195,8 +231,11 @@ class InventoryAnswer(Message, frozen=True, tag="inv!"):
 
 
 class Offer(Message, frozen=True, tag="offer"):
-    """Run a replica of this version. `living` replicas run elsewhere (the executor starts those with fewest first);
-    `holders` have the object. It carries nothing of the specification: the executor reads its own catalogue.
+    """A master's request that an executor run a replica of this version of the service.
+
+    `live_replicas` counts the replicas that run elsewhere; the executor starts the services with the fewest
+    first. `holders` are nodes that have the service's object. The offer carries no specification, because the
+    executor reads it from its own catalog.
     """
 
     service: ServiceId
@@ -208,9 +247,10 @@ class Offer(Message, frozen=True, tag="offer"):
 
 
 class OfferAnswer(Message, frozen=True, tag="offer!"):
-    """Accepted and reserved as `replica`, or refused with a stable `code`, a reason for people, and when to ask again.
+    """The response to `Offer`: either the reserved `replica`, or a refusal.
 
-    With the code `lower_ballot`, `ballot` is the one that the executor obeys.
+    A refusal has a stable `code`, a `reason` for users, and `retry_s`, the seconds to wait before the next
+    offer. With the code `lower_ballot`, `ballot` is the ballot that the executor follows.
     """
 
     service: ServiceId
@@ -228,7 +268,7 @@ class OfferAnswer(Message, frozen=True, tag="offer!"):
 
 
 class StopOrder(Message, frozen=True, tag="stop"):
-    """Stop this replica after `drain_s`, in which no new requests are sent to it."""
+    """A master's order to stop a replica after `drain_s` seconds, during which it gets no new requests."""
 
     service: ServiceId
     replica: ReplicaId
@@ -238,7 +278,10 @@ class StopOrder(Message, frozen=True, tag="stop"):
 
 
 class StopAnswer(Message, frozen=True, tag="stop!"):
-    """The order is carried out (empty `code`), or refused; `ballot` is the one that the executor obeys."""
+    """The response to `StopOrder`.
+
+    `code` is empty on success, and `ballot` is the one that the executor follows.
+    """
 
     service: ServiceId
     replica: ReplicaId
@@ -247,17 +290,18 @@ class StopAnswer(Message, frozen=True, tag="stop!"):
 
 
 class SupervisionEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A service that the sender masters and of which it knows a replica at the receiver."""
+    """A service that the sender masters and that, as far as it knows, has a replica on the receiver."""
 
     service: ServiceId
     ballot: Ballot
 
 
 class Supervision(Message, frozen=True, tag="sup"):
-    """From a master's node to an executor's, once per interval and on changes. Answered by `ReplicaReport`.
+    """A master's list of the services that it supervises on an executor. Response: `ReplicaReport`.
 
-    `entries` is empty when they are those of the last message with the same `digest`; `reports` is the digest of the
-    replicas as the master knows them: when it is the executor's own, the answer needs no entries.
+    It is sent periodically and on changes. `entries` is empty if it is unchanged since the last message with
+    the same `digest`. `reports` is the digest of the replicas as the master knows them; if it matches, the
+    response needs no entries.
     """
 
     digest: bytes
@@ -266,18 +310,19 @@ class Supervision(Message, frozen=True, tag="sup"):
 
 
 class ReportEntry(msgspec.Struct, frozen=True, array_like=True):
-    """A replica as it is now, and the ballot that the executor obeys for its service."""
+    """The current state of a replica, and the ballot that its executor follows for the service."""
 
     replica: Replica
     ballot: Ballot
 
 
 class ReplicaReport(Message, frozen=True, tag="rep"):
-    """From an executor to a master: on every change, and as the answer to `Supervision`.
+    """An executor's report to a master, sent on every change and in response to `SupervisionRequest`.
 
-    `entries` are all replicas of the services that the master masters there, unless `unchanged`. `refused` lists
-    services whose executor obeys a higher ballot. `unknown`: send the entries of your `Supervision`. `covers` is the
-    digest of the `Supervision` entries that the executor had: what they name and `entries` lack does not run there.
+    Unless `unchanged` is true, `entries` holds all local replicas of the master's services. `refused` lists
+    the services for which the executor follows a higher ballot. `unknown` asks the master to resend its full
+    list. `covers` is the digest of the list that the executor had; a service in that list but not in
+    `entries` has no replica there.
     """
 
     entries: tuple[ReportEntry, ...]
@@ -289,7 +334,10 @@ class ReplicaReport(Message, frozen=True, tag="rep"):
 
 
 class Preseed(Message, frozen=True, tag="seed"):
-    """This node is a likely next place of the service: fetch its object ahead, if the owner's contribution allows."""
+    """A master's hint that the service may be placed on the receiver next, which should fetch its object now.
+
+    The receiver does so only if its owner's contribution allows it.
+    """
 
     service: ServiceId
     version: int
@@ -297,35 +345,41 @@ class Preseed(Message, frozen=True, tag="seed"):
 
 
 def digest_of(entries: Iterable[MasteryEntry] | Iterable[SupervisionEntry]) -> bytes:
-    """The same on all nodes for the same services and ballots."""
+    """Return a short digest of the entries that does not depend on their order."""
     return digest(msgspec.msgpack.encode(sorted(entries)))[:DIGEST_BYTES]
 
 
 def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
-    """The same on both sides for the same replicas, phases and ballots."""
+    """Return a short digest of the replicas, their phases and their ballots that does not depend on their
+    order.
+    """
     ordered = sorted(entries, key=lambda entry: (entry.replica.service, entry.replica.id))
     return digest(msgspec.msgpack.encode(ordered))[:DIGEST_BYTES]
 
 
-# User agents ask dispatchers where the replicas of a service are, and why things are as they are.
+# Queries from user agents about where replicas run, and why.
 
 
 class StrandedQuery(Message, frozen=True, tag="stranded?"):
-    """Your disk is full, so that you obey no master: does a replica of this service serve on there?"""
+    """A query to a node with a full disk, which follows no master: does it still run a replica of the
+    service?
+    """
 
     service: ServiceId
 
 
 class StrandedAnswer(Message, frozen=True, tag="stranded!"):
-    """This one does, or none."""
+    """The response to `StrandedQuery`: the ready replica on the sender, or None."""
 
     service: ServiceId
     replica: Annotated[ReplicaId, Meta(max_length=RANDOM_ID_BYTES)] | None
 
 
 class Locate(Message, frozen=True, tag="loc?"):
-    """Where is the service? A `subscribe` asks the master to tell changes too, until the subscription expires
-    (`AccessConfig.location_ttl_s`); asking again renews it.
+    """A user agent's query for the locations of a service's replicas.
+
+    With `subscribe`, the master also pushes changes for `AccessConfig.location_ttl_s`. Another query renews
+    the subscription.
     """
 
     service: ServiceId
@@ -333,8 +387,10 @@ class Locate(Message, frozen=True, tag="loc?"):
 
 
 class Located(Message, frozen=True, tag="loc!"):
-    """What a dispatcher knows: the master (b"" when it knows none) and, from the master or a secondary, the
-    live locations. `authoritative` is true from the acting master only; others are asked again there.
+    """A dispatcher's response to `LocateQuery`, or a master's pushed update.
+
+    `master` is b"" if the sender knows none. Only the master and its secondaries know `locations`.
+    `authoritative` is true only from the acting master; otherwise the user agent queries `master` next.
     """
 
     service: ServiceId
@@ -344,14 +400,17 @@ class Located(Message, frozen=True, tag="loc!"):
 
 
 class LocationFailed(Message, frozen=True, tag="loc-"):
-    """A user agent's hint to the master: this location did not answer. The master checks; it does not obey."""
+    """A user agent's hint that a replica was unreachable. The master verifies it before acting."""
 
     service: ServiceId
     replica: ReplicaId
 
 
 class AskWhy(Message, frozen=True, tag="why?"):
-    """Why do the replicas of this service run where they run, and what is missing? And what if the node `without` died now?"""
+    """A user agent's query for the reasons behind a service's placement and for any missing replicas.
+
+    If `without` is set, the master also predicts what would happen if that node failed now.
+    """
 
     service: ServiceId
     nonce: int
@@ -359,10 +418,11 @@ class AskWhy(Message, frozen=True, tag="why?"):
 
 
 class Forecast(msgspec.Struct, frozen=True):
-    """What would become of a service if one node died now.
+    """A prediction of what would happen to a service if one node failed now.
 
-    `staying`: who would go on serving. `takers`: among whom a new replica would be placed, the best first, each with the share of its
-    free room that this takes. `lacks`: why none would be although one is wanted.
+    `staying` lists the nodes that would keep serving. `takers` lists the candidates for a new replica, best
+    first, each with the fraction of its free capacity that the replica would use. `lacks` names what is
+    missing if a needed replica could not be placed.
     """
 
     staying: tuple[NodeId, ...]
@@ -371,7 +431,10 @@ class Forecast(msgspec.Struct, frozen=True):
 
 
 class WhyLine(msgspec.Struct, frozen=True, array_like=True):
-    """One node's part in it: `verdict` is a word of docs/reference/verdicts.md (`runs`, `chosen`, `unfit`…)."""
+    """The master's explanation of why one node does or does not run a replica.
+
+    `verdict` is one of the words in docs/reference/verdicts.md, such as `runs`, `chosen` or `unfit`.
+    """
 
     node: NodeId
     verdict: str
@@ -380,7 +443,7 @@ class WhyLine(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Explanation(Message, frozen=True, tag="why!"):
-    """The master's answer. `master` names who to ask when this node is not it (then the rest is empty)."""
+    """The response to `ExplainQuery`. If the sender is not the master, only `master` is filled in."""
 
     service: ServiceId
     nonce: int
@@ -393,17 +456,16 @@ class Explanation(Message, frozen=True, tag="why!"):
     forecast: Forecast | None = None
     replicas: tuple[Replica, ...] = ()
     failed: Annotated[tuple[tuple[Replica, float], ...], Meta(max_length=FAILURES_MAX)] = ()
-    """Replicas that failed, each so many seconds ago."""
+    """Replicas that failed recently, each with the seconds since its failure."""
 
 
-# How the key of a secret comes to an executor: it asks the master, the master sends a holder, the holder answers it.
-#
-# The master never sees a key: what the holder sends is sealed for the executor. And a holder hears of executors from the
-# master only, so that whoever was not chosen asks in vain.
+# Key distribution: an executor asks the master, the master instructs a key holder, and the holder sends the
+# keys to the executor. The master never sees a key, because the keys are encrypted for the executor. A holder
+# takes instructions only from the master, so an executor that was not chosen gets no keys.
 
 
 class KeysQuery(Message, frozen=True, tag="key?"):
-    """From an executor with a replica to its master: I lack the keys of these secrets. `attempt` counts from 1."""
+    """An executor's request to its master for the keys of these secrets. `attempt` counts from 1."""
 
     service: ServiceId
     secrets: SecretIds
@@ -411,7 +473,9 @@ class KeysQuery(Message, frozen=True, tag="key?"):
 
 
 class KeysErrand(Message, frozen=True, tag="key>"):
-    """From the master to somebody who may hold the keys: I chose this node's executor, give it what it lacks."""
+    """A master's order to a possible key holder to send the keys of these secrets to the executor on
+    `node`.
+    """
 
     service: ServiceId
     secrets: SecretIds
@@ -419,15 +483,17 @@ class KeysErrand(Message, frozen=True, tag="key>"):
 
 
 class KeysAnswer(Message, frozen=True, tag="key!"):
-    """From a holder to the executor: the keys, sealed for it (`sealing.seal_keys`). Empty, and from the master: nobody who
-    is here holds any.
+    """The keys that a holder sends to an executor, encrypted for it with `secrets.seal_keys`.
+
+    An empty response from the master means that no key holder is online.
     """
 
     service: ServiceId
     sealed: Annotated[bytes, Meta(max_length=8192)]
 
 
-# Only some agents have a reason to say most of this: from a computer that may not carry them it does not count.
+# Most of these messages come from one kind of agent, and are ignored if the sender's role may not run that
+# agent.
 
 _FROM_DISPATCHERS: tuple[type[Message], ...] = (
     *(Claim, ClaimAnswer, MasterQuery, MasterAnswer, Mastership, MastershipAnswer, MasterKnowledge, HandOver),

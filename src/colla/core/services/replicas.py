@@ -1,45 +1,47 @@
-"""The replicas of this node: the life of each from an accepted offer to its end, and what the node's owner lets run.
+"""The life cycle of this node's replicas, and admission control by the node owner's limits.
 
 Transitions of one replica:
 
-    -                           an offer is accepted            -> reserving        its id is being persisted
-    -                           surveyed, with a matching cell  -> starting, ready  adopted
-    reserving                   Persisted                       -> queued           few start at a time
-    reserving                   Persisted, without its secrets  -> entrusting       their keys are asked for
-    entrusting                  all keys of its secrets came    -> queued
-    entrusting                  they did not come in time       -> -                failed, backed off
-    queued                      a start slot, no object here    -> fetching
-    queued                      a start slot, object here       -> launching
-    queued                      nobody holds the object         -> -                failed, backed off
-    fetching                    ObjectFetched                   -> launching
-    queued, fetching            a secret was changed just now   -> entrusting
-    queued, fetching            object here, and it keeps data  -> awaiting         the pen is asked for
-    awaiting                    this computer holds the pen     -> launching
-    awaiting                    a secret was changed just now   -> entrusting
-    awaiting                    told to stop                    -> -                nothing was launched yet
-    fetching                    FetchFailed                     -> -                failed, backed off
-    launching                   ReplicaLaunched                 -> starting
-    launching                   LaunchFailed                    -> -                failed, backed off
-    launching, starting         ReplicaReady                    -> ready
-    unhealthy                   ReplicaReady                    -> ready
-    launching, starting, ready  ReplicaUnhealthy                -> unhealthy
-    starting, ready, unhealthy  ReplicaExited, or not surveyed  -> -                failed, backed off
-    launching                   ReplicaExited                   -> -                failed, backed off
-    reserving, queued, fetching  told to stop                   -> -                nothing was launched yet
-    entrusting                  told to stop                    -> -                nothing was launched yet
-    launching, starting         told to stop                    -> leaving          drains for `drain_s`
-    ready, unhealthy            told to stop                    -> leaving          drains for `drain_s`
-    leaving                     DrainDue, or nothing to drain   -> stopping         once a launch has ended
-    leaving                     ReplicaExited                   -> -
-    stopping                    ReplicaStopped, or not surveyed  -> -               its cell is dropped
+    -                            an offer is accepted          -> reserving        its id is persisted
+    -                            found running, and stored     -> starting, ready  it is adopted
+    reserving                    Persisted                     -> queued           few start at a time
+    reserving                    Persisted, keys are missing   -> entrusting       the keys are requested
+    entrusting                   all keys arrived              -> queued
+    entrusting                   the keys timed out            -> -                fails with backoff
+    queued                       a slot is free, no object     -> fetching
+    queued                       a slot is free, has object    -> launching
+    queued                       no node has the object        -> -                fails with backoff
+    fetching                     ObjectFetched                 -> launching
+    queued, fetching             a secret just changed         -> entrusting
+    queued, fetching             has object, and a volume      -> awaiting         an election starts
+    awaiting                     this node is primary          -> launching
+    awaiting                     a secret just changed         -> entrusting
+    awaiting                     told to stop                  -> -                nothing was launched
+    fetching                     FetchFailed                   -> -                fails with backoff
+    launching                    ReplicaLaunched               -> starting
+    launching                    LaunchFailed                  -> -                fails with backoff
+    launching, starting          ReplicaReady                  -> ready
+    unhealthy                    ReplicaReady                  -> ready
+    launching, starting, ready   ReplicaUnhealthy              -> unhealthy
+    starting, ready, unhealthy   ReplicaExited, or not found   -> -                fails with backoff
+    launching                    ReplicaExited                 -> -                fails with backoff
+    reserving, queued, fetching  told to stop                  -> -                nothing was launched
+    entrusting                   told to stop                  -> -                nothing was launched
+    launching, starting          told to stop                  -> leaving          drains for `drain_s`
+    ready, unhealthy             told to stop                  -> leaving          drains for `drain_s`
+    leaving                      DrainDue, or no drain time    -> stopping         after a pending launch
+    leaving                      ReplicaExited                 -> -
+    stopping                     ReplicaStopped, or not found  -> -                its entry is deleted
 
-Invariants: one replica per service; the id is on disk before `LaunchReplica`, and its cell leaves the disk only after
-the replica is known not to run. So a crash between any two effects leaves either a cell that the survey does not find
-(dropped) or a replica with its cell (adopted); a replica that the survey finds without a cell is stopped.
+Invariants: a node has at most one replica per service. A replica's id is on disk before `LaunchReplica`, and
+its stored entry is deleted only after the replica is known not to run. A crash between any two effects
+therefore leaves either an entry without a running replica, which is deleted, or a replica with its entry,
+which is adopted. A running replica without an entry is stopped.
 
-What this node's catalogue shows inactive, eliminated or another's to run, and what its owner does not give any more, stops at once and
-without any order; everything else goes on, also when nobody is heard. But a program that keeps data runs only with the pen
-(`keeping`), and makes room for its next version by itself, as soon as that could start here.
+A replica stops at once, without an order, if the local catalog shows its service as inactive, removed or not
+allowed here, or if the owner no longer contributes what it needs. All other replicas keep running, even in a
+partition. However, a program with a volume runs only on the primary (`colla.core.volumes`), and it stops on
+its own as soon as its next version could start here.
 """
 
 from __future__ import annotations
@@ -85,46 +87,46 @@ from colla.model.service import SignedSpecification
 
 CELL_PREFIX = "replica/"
 PRESEEDS_MAX = 2
-"""Objects fetched ahead at the same time."""
+"""The most objects that are prefetched at the same time."""
 SOON_S = 1.0
 LATER_S = 10.0
 MIB = 2**20
 
 
 class DrainDue(Timer, frozen=True):
-    """No new requests were sent to the replica for a while: stop it."""
+    """A timer that stops a replica at the end of its drain period."""
 
     replica: ReplicaId
 
 
 class StopRetryDue(Timer, frozen=True):
-    """Try once more to stop the replica; stale unless it stands at this attempt."""
+    """A timer for retrying to stop a replica. It is stale unless `attempt` is the current one."""
 
     replica: ReplicaId
     attempt: int
 
 
 class StartSlotDue(Timer, frozen=True):
-    """A starting replica has kept others waiting long enough."""
+    """A timer that frees the start slot of a replica that is slow to become ready."""
 
     replica: ReplicaId
 
 
 class SurveyDue(Timer, frozen=True):
-    """Ask the environments what they run; stale when `epoch` is not the newest."""
+    """A timer for asking the environments what they run. It is stale unless `epoch` is the latest."""
 
     epoch: int
 
 
 class ReplicaCell(msgspec.Struct, frozen=True, array_like=True):
-    """What is on disk of a replica."""
+    """The data that are stored on disk for each local replica, so that it can be adopted after a restart."""
 
     service: ServiceId
     specification: SignedSpecification
 
 
 class Stage(enum.StrEnum):
-    """Where a replica stands; see the transitions above."""
+    """The life cycle stage of a local replica. The module docstring lists the transitions."""
 
     RESERVING = "reserving"
     ENTRUSTING = "entrusting"
@@ -158,7 +160,7 @@ RUNS = (Stage.STARTING, Stage.READY, Stage.UNHEALTHY)
 
 
 class ProgramPhase(enum.Enum):
-    """A replica that keeps data, as far as its pen is concerned."""
+    """The phase of a local replica with a volume, as far as primary election is concerned."""
 
     NONE = "there is none"
     UNKNOWN = "one of an earlier start may run"
@@ -169,7 +171,7 @@ class ProgramPhase(enum.Enum):
 
 
 class PensHere(Protocol):
-    """What the executor needs of `keeping`."""
+    """The queries and notifications that the executor needs from the volume subsystem."""
 
     def refuses(self, service: ServiceId, now: Instant) -> str: ...
     def seated(self) -> list[ServiceId]: ...
@@ -177,10 +179,11 @@ class PensHere(Protocol):
 
 
 class OwnReplica(msgspec.Struct):
-    """One replica of this node. `order`: its place by age; `pending`: an effect about it is under way.
+    """The executor's state for one replica on this node. Times are in seconds of the boot clock.
 
-    `slot_until_s`: until when it counts as starting; `stop_due`: it is drained; `asked_s`: since when it lacks keys of secrets, which
-    were `asked` for so often.
+    `order` is its creation sequence number. `pending` is true while an effect for it is in flight. It
+    occupies a start slot until `slot_until_s`. `stop_due` is true once it has drained. It has lacked keys of
+    secrets since `keys_requested_s`, and has requested them `key_requests` times.
     """
 
     id: ReplicaId
@@ -200,7 +203,7 @@ class OwnReplica(msgspec.Struct):
     asked_s: float | None = None
     asked: int = 0
     renew_s: float = 0.0
-    """The files of its next version are not asked for again before this."""
+    """The boot clock time before which the files of its next version are not requested again."""
 
     @property
     def version(self) -> int:
@@ -208,7 +211,7 @@ class OwnReplica(msgspec.Struct):
 
     @property
     def going(self) -> bool:
-        """Whether it was told to stop."""
+        """Whether the replica has been told to stop."""
         return self.stage in (Stage.LEAVING, Stage.STOPPING)
 
 
@@ -217,10 +220,10 @@ _decoder = msgspec.msgpack.Decoder(ReplicaCell)
 
 
 class ReplicaTable:
-    """All replicas of this node, and the cells of an earlier start that the survey has not judged yet."""
+    """All replicas on this node, and the stored entries from an earlier start that are not reconciled yet."""
 
     def __init__(self, durable: Durable, detail_chars_max: int) -> None:
-        """Raises `ValueError` when a cell is corrupt."""
+        """Load the stored replica entries. Raises `ValueError` if one is corrupt."""
         self._detail_chars_max = detail_chars_max
         self._by_service: dict[ServiceId, OwnReplica] = {}
         self._order = 0
@@ -236,7 +239,7 @@ class ReplicaTable:
     def add(
         self, replica: ReplicaId, service: ServiceId, specification: SignedSpecification, stage: Stage
     ) -> OwnReplica:
-        """A replica more. Raises `AssertionError` when the service has one here already."""
+        """Add a replica and return it. Raises `AssertionError` if the service already has a local replica."""
         if service in self._by_service:
             raise AssertionError("at most one replica per service on a node")
         self._order += 1
@@ -245,15 +248,18 @@ class ReplicaTable:
         return own
 
     def remove(self, own: OwnReplica) -> None:
-        """The replica is gone."""
+        """Remove the replica from the table, unless it has already been replaced."""
         if self._by_service.get(own.service) is own:
             del self._by_service[own.service]
 
     def of(self, service: ServiceId) -> OwnReplica | None:
+        """Return the service's local replica, or None if there is none."""
         return self._by_service.get(service)
 
     def may_run_in(self, service: ServiceId) -> str:
-        """The environment that has yet to tell whether it runs a replica of an earlier start; empty if none has."""
+        """Return the kind of environment that may still run the service's replica from an earlier start, or
+        "".
+        """
         cells = self.remembered.values()
         return next((cell.specification.environment for cell in cells if cell.service == service), "")
 
@@ -264,11 +270,11 @@ class ReplicaTable:
         return None
 
     def all(self) -> list[OwnReplica]:
-        """All replicas, the oldest first."""
+        """Return all local replicas, oldest first."""
         return sorted(self._by_service.values(), key=lambda own: own.order)
 
     def in_slots(self, now_s: float) -> int:
-        """How many count as starting now."""
+        """Return how many replicas currently occupy a start slot."""
         return sum(
             1
             for own in self._by_service.values()
@@ -276,12 +282,14 @@ class ReplicaTable:
         )
 
     def next_queued(self) -> OwnReplica | None:
-        """The queued replica whose service has the fewest living ones elsewhere, then the oldest."""
+        """Return the queued replica to start next: the one with the fewest live replicas elsewhere, then the
+        oldest.
+        """
         queued = [own for own in self._by_service.values() if own.stage is Stage.QUEUED]
         return min(queued, key=lambda own: (own.living, own.order), default=None)
 
     def shown(self, own: OwnReplica, node: NodeId, *, draining: bool) -> Replica:
-        """The replica as masters are told of it."""
+        """Return the replica's state in the form that is reported to masters."""
         phase = PHASES[own.stage]
         if draining and phase is ReplicaPhase.READY:
             phase = ReplicaPhase.DRAINING
@@ -290,25 +298,27 @@ class ReplicaTable:
 
 
 def store_cell(replica: ReplicaId, service: ServiceId, specification: SignedSpecification) -> Write:
-    """The write that remembers a replica's id."""
+    """Return the disk write that stores a replica's id, service and specification."""
     cell = ReplicaCell(service, specification)
     return StoreCell(CELL_PREFIX + replica.hex(), _encoder.encode(cell))
 
 
 def drop_cell(replica: ReplicaId) -> Write:
-    """The write that forgets it."""
+    """Return the disk write that deletes a replica's stored entry."""
     return DropCell(CELL_PREFIX + replica.hex())
 
 
 class Changes(msgspec.Struct):
-    """Services whose replica here changed, and replicas that failed, since the last `take_changes`."""
+    """The services whose local replica changed, and the replicas that failed, since the last
+    `take_changes`.
+    """
 
     services: dict[ServiceId, None] = {}
     failed: list[Replica] = []
 
 
 class ObjectsHere(Protocol):
-    """What this needs of the objects on this node's disk."""
+    """The queries that the executor needs about the objects on this node's disk."""
 
     def holds(self, wanted: ObjectId) -> bool: ...
     def bytes_given(self) -> int: ...
@@ -316,10 +326,11 @@ class ObjectsHere(Protocol):
 
 
 class Running:
-    """What this node does with its replicas: fetching, launching, stopping, surveying, enforcing.
+    """Fetches, launches, stops and reconciles this node's replicas, and enforces the owner's limits.
 
-    `holdings` tells what is on this disk, `owner` what the owner gives now, `secrets` which secrets of services this node can
-    read. When something has ended that was asked for here, `finished` tells masters `take_changes`.
+    `holdings` describes the objects on disk, `owner` returns the owner's current policy, and `secrets` gives
+    access to decrypted secrets. `finished` is called after the outcome of each effect, so that the executor
+    can report `take_changes` to the masters.
     """
 
     def __init__(
@@ -343,7 +354,10 @@ class Running:
         self.surveyed = False
         self._surveying = False
         self._enforcing = False
-        """Start slots stay free meanwhile: who is next for one may be the next to be stopped."""
+        """Whether `enforce` is running.
+
+        No replica starts meanwhile, because the next one in the queue may be about to be stopped.
+        """
         self._survey_alarm = Alarm(setting.outbox, SurveyDue)
         self._strays: dict[ReplicaId, None] = {}
         self._preseeds: dict[ObjectId, None] = {}
@@ -352,7 +366,10 @@ class Running:
     # Offers and orders.
 
     def capacity(self, counts: Callable[[OwnReplica], bool] | None = None) -> Capacity:
-        """What the owner gives, and what the replicas here have reserved of it."""
+        """Return the contributed resources and how much of them the local replicas have reserved.
+
+        If `counts` is given, only the replicas for which it returns True are included.
+        """
         gives = self._owner().contribution
         replicas = list(filter(counts, self.table.all()))
         return Capacity(
@@ -368,7 +385,7 @@ class Running:
     def refuses(
         self, service: ServiceId, specification: SignedSpecification, now: Instant
     ) -> Unwilling | None:
-        """Whether this node does not start a replica of this now."""
+        """Return why this node cannot start a replica of the service now, or None if it can."""
         if not self._setting.entrusted(service, self._setting.me):
             return Unwilling("not_entrusted", NOT_ENTRUSTED)
         if not self.surveyed:
@@ -404,7 +421,10 @@ class Running:
         )
 
     def _over_share(self, running: Sequence[SignedSpecification]) -> list[int]:
-        """As `over_limit`, of each member's share. A service counts to who made it: giving it away needs nobody's consent."""
+        """Return the indexes in `running` of the replicas that exceed their member's share of this node.
+
+        A service is charged to its creator, because a transfer does not need the recipient's consent.
+        """
         share = self._owner().contribution.share
         if share is None:
             return []
@@ -428,8 +448,11 @@ class Running:
         also: Sequence[Write],
         reserved: Callable[[OwnReplica | None, Instant], None],
     ) -> None:
-        """Choose a replica's id and persist it, with the writes in `also`. `reserved` is told when that is durable, with None when
-        the replica was told to stop meanwhile; else it waits for a start slot.
+        """Create a replica with a new id, persist it together with the writes in `also`, and queue it to
+        start.
+
+        `reserved` is called when the writes are durable, with the replica, or with None if it was stopped in
+        the meantime.
         """
         replica = ReplicaId(random_id(self._setting.rng))
         own = self.table.add(replica, service, specification, Stage.RESERVING)
@@ -448,7 +471,7 @@ class Running:
         self._setting.outbox.persist(*also, cell, then=self.after(durable))
 
     def stop(self, own: OwnReplica, drain_s: float, why: str, now: Instant) -> None:
-        """Stop a replica, after `drain_s` in which no new requests should come."""
+        """Stop a replica after `drain_s` seconds, during which it should get no new requests."""
         if own.going:
             return
         own.why = why
@@ -457,14 +480,16 @@ class Running:
             return
         own.stage = Stage.LEAVING
         self._changed(own.service)
-        # No other replica could take the requests of one that keeps data.
+        # A service with a volume has no other replica to take its requests, so draining is pointless.
         if drain_s > 0 and own.specification.keeps is None:
             self._setting.outbox.wake_in(drain_s, DrainDue(own.id), now)
         else:
             self._stop_now(own)
 
     def preseed(self, message: Preseed, now: Instant) -> None:
-        """Fetch the object of a service that may come here soon."""
+        """Fetch the object of a service that may soon be placed here, if this node would accept its
+        replica.
+        """
         service = self._setting.catalogue.service(message.service)
         if service is None or not service.active or len(self._preseeds) >= PRESEEDS_MAX:
             return
@@ -482,17 +507,18 @@ class Running:
             self._setting.outbox.put(FetchObject(request, wanted, holders))
 
     def holds(self, wanted: ObjectId) -> bool:
-        """Whether the object is on this node's disk."""
+        """Return whether the object is on this node's disk."""
         return self._holdings.holds(wanted)
 
     def shown(self, own: OwnReplica) -> Replica:
-        """The replica as masters are told of it now."""
+        """Return the replica's current state in the form that is reported to masters."""
         draining = self._owner().contribution.draining
         return self.table.shown(own, self._setting.me, draining=draining)
 
-    # Programs that keep data.
+    # Programs with a volume.
 
     def program(self, service: ServiceId) -> ProgramPhase:
+        """Return the phase of the service's local replica, or `NONE` if it has no volume."""
         own = self.table.of(service)
         if own is None:
             cells = self.table.remembered.values()
@@ -510,14 +536,20 @@ class Running:
         return ProgramPhase.ENDS if own.going else ProgramPhase.RUNS
 
     def await_pen(self, own: OwnReplica, why: str) -> None:
-        """Why the replica has to wait on; if nothing is said, it is launched."""
+        """Set the reason why the replica still waits for the primary lease, or launch it if `why` is
+        empty.
+        """
         own.detail = why
         self._changed(own.service)
         if not why:
             self._launch(own)
 
     def renew(self, now: Instant) -> None:
-        """Two versions cannot share data: the old one serves until the new one's files and secrets are here, and no longer."""
+        """Stop each outdated replica with a volume as soon as its new version's files and secrets are
+        available.
+
+        Two versions cannot share a volume, so the old version serves until then, and no longer.
+        """
         for own in self.table.all():
             service = self._setting.catalogue.service(own.service)
             if service is None or service.specification.keeps is None or own.going:
@@ -536,7 +568,9 @@ class Running:
     # Enforcing.
 
     def enforce(self, now: Instant) -> None:
-        """Stop what the catalogue shows inactive, eliminated or another's to run, and what the owner does not give."""
+        """Stop the replicas whose service is inactive, removed or not allowed here, or that exceed the
+        owner's limits.
+        """
         if not self.surveyed:
             return
         owner, self._enforcing = self._owner(), True
@@ -563,19 +597,21 @@ class Running:
         self._fill_slots(now)
 
     def mark_all_changed(self) -> None:
-        """How replicas are shown has changed (this node drains, or does no longer)."""
+        """Mark all replicas for reporting, as when this node starts or stops draining."""
         for own in self.table.all():
             self._changed(own.service)
 
     def take_changes(self) -> Changes:
-        """What changed since the last call."""
+        """Return and reset the changes that were collected since the last call."""
         changes, self._changes = self._changes, Changes()
         return changes
 
-    # What becomes of replicas.
+    # Effect outcomes and replica events.
 
     def after(self, told: Callable[[Outcome, Instant], object]) -> Then:
-        """Tell how something ended that is asked for now, and masters what changed by it."""
+        """Return an outcome callback that ignores progress events, calls `callback`, and then reports
+        changes.
+        """
 
         def ended(outcome: Outcome, now: Instant) -> None:
             if not isinstance(outcome, FetchProgressed):
@@ -585,7 +621,10 @@ class Running:
         return ended
 
     def _ask(self, own: OwnReplica, told: Callable[[OwnReplica, Outcome, Instant], None]) -> int:
-        """The id of an effect about the replica. It is told how that ended if the replica is still here then."""
+        """Return an id for an effect on the replica.
+
+        `callback` gets the outcome if the replica still exists.
+        """
         own.pending = True
 
         def ended(outcome: Outcome, now: Instant) -> None:
@@ -596,13 +635,13 @@ class Running:
         return self._setting.outbox.new_id(self.after(ended))
 
     def entrusted(self, own: OwnReplica, now: Instant) -> None:
-        """The replica has all its secrets: it waits for a start slot."""
+        """Queue a waiting replica to start, now that all keys of its secrets are available."""
         if own.stage is Stage.ENTRUSTING:
             own.stage, own.detail = Stage.QUEUED, ""
             self._fill_slots(now)
 
     def not_entrusted(self, own: OwnReplica, why: str, now: Instant) -> None:
-        """Its secrets did not come in time."""
+        """Fail a waiting replica, because the keys of its secrets did not arrive in time."""
         if own.stage is Stage.ENTRUSTING:
             self._failed(own, why, now)
 
@@ -660,7 +699,7 @@ class Running:
             return
         own.detail = outcome.why
         own.stop_attempts += 1
-        # After the last retry the next survey tries again, or finds that it is gone.
+        # After the last retry, the next survey tries again or finds that the replica is gone.
         if own.stop_attempts <= self._config.stop_retries_max:
             retry = StopRetryDue(own.id, own.stop_attempts)
             self._setting.outbox.wake_in(self._config.stop_retry_s, retry, now)
@@ -686,7 +725,7 @@ class Running:
     # Survey.
 
     def survey(self) -> None:
-        """Ask the environments what they run."""
+        """Ask the execution environments which replicas they run, unless a query is already in progress."""
         if not self._surveying:
             self._surveying = True
             expected = [own.id for own in self.table.all() if own.stage in RUNS and not own.pending]
@@ -714,14 +753,16 @@ class Running:
         found: Sequence[SurveyedReplica],
         now: Instant,
     ) -> None:
-        """Adopt what this node started, stop what nobody knows, and note what is gone."""
+        """Adopt the running replicas that this node started, stop unknown ones, and drop those that have
+        vanished.
+        """
         self.surveyed = True
         listed: dict[ReplicaId, None] = {}
         for item in sorted(found, key=lambda item: item.replica):
             listed[item.replica] = None
             self._judge(item, now)
         if self._owner().environments != asked:
-            # One came or went meanwhile: whether it was asked cannot be known.
+            # An environment was attached or detached in the meantime, so the list may be incomplete.
             self.survey()
         else:
             self._drop_vanished(expected, listed, now)
@@ -730,7 +771,9 @@ class Running:
         self._fill_slots(now)
 
     def _judge(self, item: SurveyedReplica, now: Instant) -> None:
-        """One replica that an environment runs: known, to be adopted, or a stray."""
+        """Reconcile one running replica: keep it if it is known, adopt it if it is stored, and otherwise stop
+        it.
+        """
         own = self.table.by_id(item.replica)
         if own is not None:
             if own.stage is Stage.STOPPING and not own.pending:
@@ -762,7 +805,7 @@ class Running:
         owner = self._owner()
         attached = owner.environments
         for replica, cell in list(self.table.remembered.items()):
-            # An environment that is not attached yet could not list its replicas: their cells wait for it.
+            # An environment that is not attached yet could not list its replicas, so keep their entries.
             if replica not in listed and cell.specification.environment in attached:
                 del self.table.remembered[replica]
                 self._setting.outbox.persist(drop_cell(replica))
@@ -778,7 +821,7 @@ class Running:
             if own.stage is Stage.STOPPING and not own.pending and own.id not in listed and not silent:
                 self._gone(own, now)
 
-    # Steps.
+    # Helpers.
 
     def _fill_slots(self, now: Instant) -> None:
         if self._enforcing:
@@ -808,7 +851,7 @@ class Running:
     def _launch(self, own: OwnReplica) -> None:
         self._changed(own.service)
         if self._secrets.lacking(own.service):
-            # One was changed while it waited: half configured it must not start.
+            # A secret changed while the replica waited, and it must not start with incomplete secrets.
             own.stage = Stage.ENTRUSTING
             return
         if own.specification.keeps is not None and own.stage is not Stage.AWAITING:
@@ -821,7 +864,7 @@ class Running:
 
     def _stop_now(self, own: OwnReplica) -> None:
         if own.pending and own.stage is Stage.LEAVING:
-            # A launch under way is waited for, so that stopping does not overtake it.
+            # Wait for the pending launch, so that the stop cannot overtake it.
             own.stop_due = True
             return
         own.stage = Stage.STOPPING
@@ -859,17 +902,17 @@ class Running:
 
 
 class Pause(msgspec.Struct):
-    """The present pause and until when it lasts (boot clock)."""
+    """The current backoff duration in seconds, and the boot clock time at which it ends."""
 
     pause_s: float
     until_s: float
 
 
 class Backoff:
-    """How long a failed (service, version) is not tried again on this node: 1 s, doubling to 60 s.
+    """Exponential backoff for restarting a failed (service, version) on this node, from 1 s up to 60 s.
 
-    Transitions: `failed` doubles the pause; `ran` for `backoff_reset_s` or longer forgets it. At most `backoffs_max` are
-    remembered, the oldest is forgotten first.
+    Each failure doubles the delay, unless the replica had been ready for at least `backoff_reset_s`. At most
+    `backoffs_max` entries are kept, and the oldest is evicted first.
     """
 
     def __init__(self, config: SupervisionConfig) -> None:
@@ -877,7 +920,9 @@ class Backoff:
         self._pauses: dict[tuple[ServiceId, int], Pause] = {}
 
     def failed(self, service: ServiceId, version: int, ran_s: float, now: Instant) -> float:
-        """The replica ended after `ran_s` of being ready. Returns how long to pause."""
+        """Record that a replica failed after being ready for `ran_s` seconds, and return the delay in
+        seconds.
+        """
         before = self._pauses.pop((service, version), None)
         pause_s = self._config.backoff_first_s
         if before is not None and ran_s < self._config.backoff_reset_s:
@@ -888,21 +933,23 @@ class Backoff:
         return pause_s
 
     def left_s(self, service: ServiceId, version: int, now: Instant) -> float:
-        """How long not to try it yet (0: now)."""
+        """Return the seconds until this version of the service may be tried again, or 0 if it may be tried
+        now.
+        """
         pause = self._pauses.get((service, version))
         return max(0.0, pause.until_s - now.boot_s) if pause is not None else 0.0
 
     def forget(self, service: ServiceId) -> None:
-        """The service is inactive or eliminated."""
+        """Clear the backoff of all versions of the service."""
         for key in [key for key in self._pauses if key[0] == service]:
             del self._pauses[key]
 
 
-# The owner has the last word on every offer, and on every replica that runs already.
+# Admission control. The owner's policy overrides every offer, and also applies to running replicas.
 
 
 class Unwilling(msgspec.Struct, frozen=True):
-    """Why not."""
+    """Why an executor refuses a replica: a stable code, a reason for users, and the seconds until a retry."""
 
     code: str
     reason: str
@@ -910,18 +957,24 @@ class Unwilling(msgspec.Struct, frozen=True):
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """What the owner decided, who the owner is, and how each attached environment isolates what it runs."""
+    """The inputs of admission control: the node's owner, their contribution, and the attached
+    environments.
+    """
 
     contribution: Contribution
     environments: tuple[str, ...]
     member: MemberId | None
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
-    """The kinds in which nothing bounds the memory or the processes of a program."""
+    """The kinds of environment that cannot limit a program's memory or number of processes."""
 
 
 def refuses_service(owner: Owner, specification: SignedSpecification, owner_name: str) -> Unwilling | None:
-    """Whether the owner does not let this service run here at all, now. Running replicas of it stop at once."""
+    """Return why the node's owner does not allow this service to run here, or None if it is allowed.
+
+    A refusal also applies to running replicas, which stop at once. `owner_name` is the name of the service's
+    owner.
+    """
     gives = owner.contribution
     if gives.paused:
         return Unwilling("paused", "the owner paused this computer")
@@ -931,7 +984,8 @@ def refuses_service(owner: Owner, specification: SignedSpecification, owner_name
         return Unwilling(
             "environment_not_given", f"the owner does not give the environment {specification.environment}"
         )
-    # What is attached and does not say how it isolates counts as the weakest; what is not attached is not judged here.
+    # An attached environment that reports no isolation level counts as the weakest. A detached one is not
+    # checked here.
     attached = specification.environment in owner.environments
     isolation = dict(owner.isolation).get(specification.environment, "" if attached else None)
     refused = refuses(gives, owner.member, specification, owner_name, isolation)
@@ -943,7 +997,11 @@ def refuses_service(owner: Owner, specification: SignedSpecification, owner_name
 def refuses_one_more(
     owner: Owner, specification: SignedSpecification, owner_name: str, capacity: Capacity, holds: bool
 ) -> Unwilling | None:
-    """Whether to refuse a further replica: as above, and what is reserved, drained or not attached now."""
+    """Return why this node cannot accept one more replica of the service, or None if it can.
+
+    In addition to `check_owner_policy`, this checks draining, attached environments and free capacity.
+    `holds` is true if the service's object is already on disk.
+    """
     never = refuses_service(owner, specification, owner_name)
     if never is not None:
         return never
@@ -968,7 +1026,10 @@ def refuses_one_more(
 
 
 def over_limit(owner: Owner, running: Sequence[SignedSpecification]) -> list[int]:
-    """Which replicas (places in `running`, oldest first) exceed what the owner gives now: the newest go first."""
+    """Return the indexes of the replicas that exceed the owner's current contribution.
+
+    `running` must be sorted oldest first, because older replicas have priority.
+    """
     gives = owner.contribution
     memory_bytes, kept = 0, 0
     excess = []

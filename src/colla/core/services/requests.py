@@ -1,6 +1,6 @@
-"""What the API asks to be changed about services, and their secrets: each request becomes records of the catalogue.
+"""The API requests that change services and their secrets. Each request is turned into catalog records.
 
-What may be written, by whom, is the business of `catalogue` and `secrets`.
+`catalog` and `secrets` decide who may write what.
 """
 
 from __future__ import annotations
@@ -25,11 +25,16 @@ from colla.model.record import TOPIC_CATALOGUE, Key, encode_body
 from colla.model.service import EPOCH_MAX, Hidden, Origin, RunsOn, Service, SignedSpecification
 
 FIRST_EPOCH_MAX = 2**30
-"""The first epoch of a service's data is drawn by lot, so that two who deploy at once do not share it."""
+"""A volume's first epoch is a random number up to this, so that two concurrent deploys do not choose the same
+one.
+"""
 
 
 class CreateService(Change, frozen=True):
-    """Add a service to the catalogue. Answer: `Written`. The owner and the version are set here."""
+    """A request to add a service to the catalog.
+
+    The core sets its owner and version. Response: `ServiceWritten`.
+    """
 
     specification: SignedSpecification
     replicas: int
@@ -37,73 +42,78 @@ class CreateService(Change, frozen=True):
 
 
 class ModifyService(Change, frozen=True):
-    """Give a service a new specification; its version grows. Answer: `Written`."""
+    """A request to replace a service's specification, which raises its version.
+
+    Response: `ServiceWritten`.
+    """
 
     service: ServiceId
     specification: SignedSpecification
     after_failure: bool = False
-    """The version that it replaces did not start: no rollback shall lead there."""
+    """Whether the version being replaced failed to start, so that it must not become the rollback target."""
 
 
 class SetActive(Change, frozen=True):
-    """Activate or deactivate. Answer: `Written`."""
+    """A request to activate or deactivate a service. Response: `ServiceWritten`."""
 
     service: ServiceId
     active: bool
     binned_ms: int = 0
-    """With a deactivation: it is in the bin since then (Unix time), until it is activated or eliminated."""
+    """With a deactivation, when the service was moved to the trash (Unix time in milliseconds), or 0. It
+    stays there until it is activated or removed.
+    """
 
 
 class SetReplicas(Change, frozen=True):
-    """Ask for another number of replicas. Answer: `Written`."""
+    """A request to set a service's desired number of replicas. Response: `ServiceWritten`."""
 
     service: ServiceId
     replicas: int
 
 
 class SetSecrets(Change, frozen=True):
-    """Give these secrets of a service new values. Answer: `Written`."""
+    """A request to set secrets of a service, given as (name, value) pairs. Response: `ServiceWritten`."""
 
     service: ServiceId
     values: tuple[tuple[str, Hidden], ...]
 
 
 class RemoveSecrets(Change, frozen=True):
-    """Take these secrets of a service away. Answer: `Written`."""
+    """A request to remove the named secrets from a service. Response: `ServiceWritten`."""
 
     service: ServiceId
     names: tuple[str, ...]
 
 
 class EliminateService(Change, frozen=True):
-    """Remove a service for good; its id never returns. Answer: `Written`."""
+    """A request to remove a service permanently. Its id is never reused. Response: `ServiceWritten`."""
 
     service: ServiceId
 
 
 class AdoptService(Change, frozen=True):
-    """From now on the service is that member's. Answer: `Written`."""
+    """A request to transfer a service to the member `owner`. Response: `ServiceWritten`."""
 
     service: ServiceId
     owner: MemberId
 
 
 class NameDelegates(Change, frozen=True):
-    """These members may change the service as its owner may. Answer: `Written`."""
+    """A request to set the members who may change a service like its owner. Response: `ServiceWritten`."""
 
     service: ServiceId
     delegates: tuple[MemberId, ...]
 
 
 class EntrustService(Change, frozen=True):
-    """These computers may run the service, and no others beside its owner's. Answer: `Written`."""
+    """A request to set the nodes that may run a service, besides its owner's. Response: `ServiceWritten`."""
 
     service: ServiceId
     runs_on: RunsOn
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The write is durable on `copies` nodes, this one included."""
+    """The response to a service change: its records are durable on `copies` nodes, including this one."""
 
     service: ServiceId
     copies: int
@@ -128,7 +138,10 @@ def _origin_items(service: ServiceId, origin: Origin | None) -> Items:
 
 
 class ServiceRequests:
-    """Each raises `CollaError` as the operation of the catalogue, or of secrets, that it stands for."""
+    """Handles the requests that change services.
+
+    Each handler raises the `CollaError` of the catalog or secrets operation that it calls.
+    """
 
     def __init__(self, setting: Setting, catalogue: Catalogue, writes: Writes) -> None:
         self._setting = setting
@@ -138,7 +151,7 @@ class ServiceRequests:
 
     @hears(CreateService)
     def create(self, request_id: int, request: CreateService, now: Instant) -> None:
-        """The service is this node's member's."""
+        """Write the records for a new service that is owned by this node's member."""
         me = self._setting.member()
         specification = msgspec.structs.replace(request.specification, owner=me, version=1)
         rng = self._setting.rng
@@ -150,7 +163,7 @@ class ServiceRequests:
 
     @hears(*get_args(Existing))
     def change(self, request_id: int, request: Existing, now: Instant) -> None:
-        """Change what exists."""
+        """Write the records that apply the requested change to an existing service."""
         self._write(request_id, request.service, self._items(request, now), now)
 
     def _items(self, request: Existing, now: Instant) -> Sequence[tuple[Key, bytes]]:
@@ -188,7 +201,9 @@ class ServiceRequests:
     def _with_data(
         self, specification: SignedSpecification, before: Service | None
     ) -> tuple[SignedSpecification, Origin | None]:
-        """What is decided once for a service that keeps data: its kind of writes unless that is said, and its first seat."""
+        """Fill in a volume's consistency mode if it is unset, and choose a bootstrap node for a new
+        volume.
+        """
         keeps, replace = specification.keeps, msgspec.structs.replace
         if keeps is None:
             return specification, None
@@ -213,7 +228,7 @@ class ServiceRequests:
         if not rules.counts(self._setting, service.id, node):
             message = f"{self._setting.name(node)} may not run {service.name}."
             raise CollaError("not_found", message, f"`colla data {service.name}` shows who has its data.")
-        # By the clock, so that of two people who do not hear of each other the later one has the last word.
+        # Derive the epoch from the clock, so that the later of two concurrent forced failovers wins.
         epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
         return _origin_items(service.id, self._origin(epoch, node))
 

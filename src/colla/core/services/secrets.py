@@ -1,9 +1,12 @@
-"""The secrets of services: sealed when they are set, opened where replicas run, their keys passed on.
+"""Service secrets: envelope encryption when they are set, key distribution, and decryption where replicas
+run.
 
-As messages are (`core/talk/letters`): a value is sealed once under a content key of its own, and that key is
-wrapped with HPKE for each computer that may read it, known by the node's id alone. What is passed on later are the content
-keys, several in one box for the one node. Every wrap is bound to the group, the service and its purpose (the name too, or
-the recipient), so that a record of another service cannot make somebody open it.
+As for member messages (`core/messaging/mailbox.py`), a value is encrypted once with its own content key. That
+key is wrapped with HPKE for each node that may read it, using only the node's id. Content keys that are
+distributed later are sealed together for the one receiving node.
+
+Every wrapped key is bound to the group, the service and its purpose (the secret's name, or the recipient), so
+that a record of another service cannot trick a node into unwrapping it.
 """
 
 from __future__ import annotations
@@ -47,7 +50,9 @@ _keys: msgspec.msgpack.Decoder[dict[bytes, bytes]] = msgspec.msgpack.Decoder(
 def seal_value(
     group: GroupId, service: ServiceId, name: str, value: Hidden, nodes: Sequence[NodeId], rng: Random
 ) -> tuple[tuple[WrappedKey, ...], bytes]:
-    """The keys for `nodes`, and the sealed value."""
+    """Encrypt a secret with a new content key, and return that key wrapped for each node, and the
+    ciphertext.
+    """
     content_key = rng.randbytes(CONTENT_KEY_BYTES)
     info = _value_info(group, service, name)
     keys = tuple(
@@ -59,7 +64,9 @@ def seal_value(
 def unwrap_own(
     group: GroupId, service: ServiceId, secret: SealedSecret, node: NodeId, key: DecryptionKey
 ) -> bytes | None:
-    """The content key, when the record itself has it for this node; else None."""
+    """Return the secret's content key if the secret holds a valid wrapped key for `node`, and
+    otherwise None.
+    """
     for wrapped in secret.keys:
         if wrapped.node != node:
             continue
@@ -71,7 +78,7 @@ def unwrap_own(
 
 
 def open_value(secret: SealedSecret, content_key: bytes | None) -> Hidden | None:
-    """The value; None when that is not its key."""
+    """Return the secret's plaintext value, or None if the content key is missing or wrong."""
     if content_key is None:
         return None
     try:
@@ -83,7 +90,7 @@ def open_value(secret: SealedSecret, content_key: bytes | None) -> Hidden | None
 def seal_keys(
     group: GroupId, service: ServiceId, keys: Mapping[bytes, bytes], node: NodeId, rng: Random
 ) -> bytes:
-    """Content keys, by the ids of their secrets, readable by the one node."""
+    """Encrypt a map from secret ids to content keys with HPKE, so that only `node` can read it."""
     info = _keys_info(group, service, node)
     return wrap(node, _encoder.encode(keys), info, rng.randbytes(EPHEMERAL_BYTES))
 
@@ -91,7 +98,7 @@ def seal_keys(
 def open_keys(
     group: GroupId, service: ServiceId, sealed: bytes, node: NodeId, key: DecryptionKey
 ) -> dict[bytes, bytes]:
-    """What `seal_keys` was given; nothing when it is not for this node, or not whole."""
+    """Decrypt the result of `seal_keys`. Returns an empty map if it is for another node or is corrupt."""
     try:
         return _keys.decode(key.unwrap(sealed, _keys_info(group, service, node)))
     except (UnsealError, msgspec.DecodeError):
@@ -108,36 +115,41 @@ def _keys_info(group: GroupId, service: ServiceId, node: NodeId) -> bytes:
 
 CELL_PREFIX = "secret-keys/"
 UNWRAPPED_MAX = 4096
-"""Keys that were unwrapped before, or found to be for others: kept in memory, made anew when they are too many."""
+"""The most results of key unwrapping, including failures, that are cached in memory.
+
+A full cache is cleared.
+"""
 TOLD_MAX = 4096
-"""Of so many keys it is remembered to whom they were given: who asks again and again pushes nothing out of the group's history."""
+"""How many (secret, node) key transfers are remembered, so that repeated requests cannot flood the group's
+event history.
+"""
 
 
 class SecretsHere(Protocol):
-    """What running replicas needs to know of secrets."""
+    """The operations on service secrets that the executor needs."""
 
     def lacking(self, service: ServiceId) -> tuple[SealedSecret, ...]:
-        """The secrets of the service that this node cannot open."""
+        """Return the secrets of the service that this node cannot decrypt."""
 
     def reveal(self, service: ServiceId) -> tuple[tuple[str, Hidden], ...]:
-        """All that it can open, by name."""
+        """Return (name, value) pairs for all secrets of the service that this node can decrypt."""
 
     def tidy(self, running: Sequence[ServiceId], now: Instant) -> None:
-        """Replicas of these services are here; what nobody here needs any more is forgotten."""
+        """Delete received keys that are no longer needed. The keys of the services in `running` are kept."""
 
     def take(self, service: ServiceId, sealed: bytes) -> bool:
-        """Somebody gave keys; returns whether any of them was lacking."""
+        """Store keys that another node sealed for this node, and return whether any of them was missing."""
 
 
 class Keyring:
-    """The content keys of secrets that this node may use: those wrapped for it when they were set, and those given to it.
+    """The content keys that this node can use: those wrapped for it in a secret, and those it received later.
 
-    What was given is kept sealed for this node's own key in a cell per service, so that a replica starts again after a
-    failure, a restart or a power cut although nobody else is there.
+    Received keys are stored on disk, sealed for this node's own key, so that a replica can restart after a
+    failure or a power cut even if no other node is online.
 
-    Invariants: only keys that open a present secret of the service are kept; values in clear are made when asked for and kept
-    nowhere. Keys that were given are forgotten `kept_s` after the last replica of the service here was seen, at once when the
-    service does not exist any more.
+    Invariants: only keys that decrypt a current secret of the service are kept. Plaintext values are produced
+    on demand and never stored. Received keys are deleted `kept_s` after the service's last local replica was
+    seen, or at once when the service is removed.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -154,7 +166,7 @@ class Keyring:
         for name in sorted(cells):
             if name.startswith(CELL_PREFIX):
                 service = ServiceId(bytes.fromhex(name.removeprefix(CELL_PREFIX)))
-                # A cell that cannot be opened is as good as none: the keys are asked for again.
+                # An entry that cannot be decrypted is treated as missing, so the keys are requested again.
                 self._given[service] = self._open(service, cells[name])
 
     def lacking(self, service: ServiceId) -> tuple[SealedSecret, ...]:
@@ -182,7 +194,9 @@ class Keyring:
         return bool(keys)
 
     def give(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
-        """Those of the wanted keys that this node has, sealed for another; None when it has none of them."""
+        """Return this node's keys for the `wanted` secret ids, sealed for `node`, or None if it has none of
+        them.
+        """
         keys: dict[bytes, bytes] = {}
         for secret in service.secrets:
             content_key = self._key_of(service.id, secret) if secret.id in wanted else None
@@ -201,7 +215,7 @@ class Keyring:
                 del self._given[service], self._idle_s[service]
                 self._outbox.persist(DropCell(_cell(service)))
 
-    # -- inside ------------------------------------------------------------------------------------------------
+    # Helpers.
 
     def _secrets(self, service: ServiceId) -> tuple[SealedSecret, ...]:
         existing = self._catalogue.service(service)
@@ -232,10 +246,11 @@ Items = list[tuple[Key, bytes]]
 
 
 class SecretWriting:
-    """What to write to set secrets or to take them away.
+    """Builds the catalog records that set or remove secrets.
 
-    Who may change a service may change its secrets. A value is sealed for the present computers of the service's owner and of
-    the member who sets it; everybody else gets its key when chosen.
+    Anyone who may change a service may change its secrets. A value's key is wrapped for the current nodes of
+    the service's owner and of the member who sets it. Any other node receives the key when it is chosen to
+    run the service.
     """
 
     def __init__(self, setting: Setting, catalogue: Catalogue) -> None:
@@ -246,8 +261,11 @@ class SecretWriting:
         self._membership = setting.membership
 
     def set(self, service: ServiceId, values: Values, author: MemberId) -> Items:
-        """New values, each by its name. Raises `not_found`, `not_owner`, `guest`, `bad_secret_name`, `bad_secret`,
-        `too_many_secrets`, `secrets_too_large`.
+        """Return the records that set the secrets in `values`, which holds (name, value) pairs.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `guest`, `bad_secret_name`, `bad_secret`, `too_many_secrets`
+                or `secrets_too_large`.
         """
         existing = self._catalogue.changeable(service, author)
         self._check(existing, values)
@@ -261,7 +279,11 @@ class SecretWriting:
         return items
 
     def remove(self, service: ServiceId, names: Sequence[str], author: MemberId) -> Items:
-        """Take secrets away. Raises `not_found` (also for a secret), `not_owner`, `guest`."""
+        """Return the records that remove the named secrets.
+
+        Raises:
+            CollaError: `not_found` (for the service or a secret), `not_owner` or `guest`.
+        """
         existing = self._catalogue.changeable(service, author)
         have = {secret.name for secret in existing.secrets}
         items = []
@@ -293,28 +315,30 @@ class SecretWriting:
             raise CollaError("secrets_too_large", text, "Remove those that it does not need any more.")
 
     def _readers(self, *members: MemberId) -> list[NodeId]:
-        """This node, then the computers of these members."""
+        """Return this node, followed by the nodes of the given members, up to `KEYS_MAX`."""
         nodes = [node.id for member in members for node in self._membership.nodes() if node.member == member]
         return list(dict.fromkeys((self._identity.node, *nodes)))[:KEYS_MAX]
 
 
 MasterOf = Callable[[ServiceId, Instant], NodeId]
-"""Whom some part of this node takes for the service's master, or b""."""
+"""A function that returns the node that one subsystem believes to be a service's master, or b""."""
 
 
 class Confidant:
-    """Gives the keys of secrets that this node holds to executors that the service's master chose.
+    """Sends the secret keys that this node holds to executors that the service's master has chosen.
 
-    A part of every node, whatever agents it carries: the computers of a service's owner hold the keys of its secrets, and so
-    do those that run it. Whoever asks is believed only as far as this node can tell itself: the errand must come from the
-    node that it takes for the master, the service must be active, and the executor's node must belong to a member, be one to which
-    the service's owner entrusts it, and be here. The group is told of each key that a computer is given.
+    It runs on every node, whatever its agents, because both the owner's nodes and the nodes that run a
+    service hold its keys. It verifies each order itself: the order must come from the node that it knows as
+    master, the service must be active, and the executor must be online, belong to a member and be an allowed
+    node. Every key transfer is published as a group event.
     """
 
     def __init__(
         self, setting: Setting, keyring: Keyring, masters: Sequence[MasterOf], look_for: MasterOf
     ) -> None:
-        """`masters`: what those know who may have to do with the master; if none has, it is looked for."""
+        """Create a distributor. `masters` are the local lookups of a master; `look_for` is used if none knows
+        one.
+        """
         self._setting = setting
         self._keyring = keyring
         self._masters = masters
@@ -323,7 +347,7 @@ class Confidant:
 
     @hears(KeysErrand)
     def errand(self, peer: NodeId, errand: KeysErrand, now: Instant) -> None:
-        """A master wants another computer to be given keys. None is given without a trace on the disk."""
+        """Send keys to an executor as a master ordered, unless the disk is too full to audit the transfer."""
         if self._setting.outbox.disk_full:
             return
         service = self._setting.catalogue.service(errand.service)
@@ -332,7 +356,9 @@ class Confidant:
         self._give(service, errand, peer)
 
     def give_seat(self, service_id: ServiceId, seat: NodeId) -> None:
-        """This computer holds the pen, and may be the only one here with the keys: who is to succeed it needs them before."""
+        """Send all keys of the service to a standby, because the primary may be the only online node that has
+        them.
+        """
         service = self._setting.catalogue.service(service_id)
         if service is not None and service.active:
             self._give(

@@ -1,20 +1,21 @@
-"""The master's work: inventory, the right number of replicas, its conversation with executors, and what it knows for others.
+"""The master's control loop: it takes inventory, maintains the number of replicas, and instructs executors.
 
-What to do with the replicas of a service is decided by `decision.decide`, on every change; this carries it out. Where a mastery
-stands is told in `mastery`.
+On every change, `placement.plan_replicas` decides what to do for a service, and this module executes the
+plan. The state is kept in `mastership`.
 
 Transitions of one offer:
 
-    -        offer                           -> pending
-    pending  refused `echo`                  -> pending  repeated, since the answer proved it, at most `REPEATS_MAX` times
-    pending  accepted, or reported           -> -        the replica is watched
-    pending  refused `lower_ballot`          -> -        concluded: the executor obeys a higher ballot
-    pending  refused otherwise, no answer    -> -        the node is not asked before the refusal's time
-    pending  the node is gone, or mastery    -> -
+    -        the offer is sent             -> pending
+    pending  refused with `echo`           -> pending  repeated with a proof, up to `REPEATS_MAX` times
+    pending  accepted, or reported         -> -        the replica is supervised
+    pending  refused with `lower_ballot`   -> -        the executor follows a higher ballot
+    pending  other refusal, or timeout     -> -        the node gets no offer until its retry time
+    pending  node or mastership is lost    -> -
 
-Invariants: nothing is launched before the inventory; at most one replica or offer per node and service; replicas on absent nodes are
-forgotten at once, those on doubtful ones are never counted as healthy; every order carries the mastery's ballot. Reports of replicas
-are believed from the node that runs them only; what a report does not list is gone only if the report covers the service.
+Invariants: nothing is launched before the inventory is done. Each node has at most one replica or offer per
+service. Replicas on offline nodes are forgotten at once, and replicas on suspect nodes never count as
+healthy. Every order carries the master's ballot. A replica report is accepted only from the node that runs
+the replica, and an unlisted replica counts as gone only if the report covers its service.
 """
 
 from __future__ import annotations
@@ -83,7 +84,10 @@ from colla.model.service import Service, lacking_text
 UNREADY = (ReplicaPhase.PREPARING, ReplicaPhase.STARTING)
 REPEATS_MAX = 3
 FAILED_RETRY_S = 1.0
-"""A node on which the replica failed is asked again after this; its executor tells when its back-off ends."""
+"""The seconds after which a node whose replica failed gets another offer.
+
+Its executor then reports any remaining backoff.
+"""
 PASSING = (
     "failed",
     "backing_off",
@@ -93,20 +97,25 @@ PASSING = (
     "old_version",
     "already_here",
 )
-"""Refusals that say nothing of what the owner gives."""
+"""The refusal codes of temporary conditions, as opposed to limits set by the node's owner."""
 
 
 class CheckDue(Timer, frozen=True):
-    """Look at the services that this node masters; stale when `epoch` is not the newest."""
+    """A timer for reconciling the services that this node masters.
+
+    It is stale unless `epoch` is the latest.
+    """
 
     epoch: int
 
 
 class Hearing:
-    """When a master last heard each executor: by heartbeats where it has them, by messages otherwise.
+    """Tracks the master's last contact with each executor, from heartbeats if possible and otherwise from
+    messages.
 
-    A node is *doubtful*, neither healthy nor gone, when it is late by `spare_after_s`; without heartbeats it must have missed two
-    supervision intervals, unless it never said a word to this master: then the first unanswered question counts.
+    A node is suspect, meaning neither healthy nor offline, after `spare_after_s` of silence. Without
+    heartbeats, it must have missed two supervision intervals; if it has never responded to this master, the
+    time counts from the first unanswered query.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -115,17 +124,17 @@ class Hearing:
         self._asked_s: dict[NodeId, float] = {}
 
     def heard(self, node: NodeId, now: Instant) -> None:
-        """A message came from the node's executor."""
+        """Record that a message arrived from the node's executor."""
         self._heard_s[node] = now.boot_s
         self._asked_s.pop(node, None)
 
     def asked(self, node: NodeId, at_s: float) -> None:
-        """The node's executor was asked something (boot clock)."""
+        """Record that the node's executor was queried at `at_s` (boot clock), if it has never responded."""
         if node not in self._heard_s:
             self._asked_s.setdefault(node, at_s)
 
     def forget(self, node: NodeId) -> None:
-        """The node is absent."""
+        """Drop the contact times of a node that went offline."""
         self._heard_s.pop(node, None)
         self._asked_s.pop(node, None)
 
@@ -134,7 +143,7 @@ class Hearing:
         self._asked_s.clear()
 
     def doubtful_at_s(self, node: NodeId, now: Instant) -> float:
-        """From when on (boot clock) the node is doubtful if nothing more is heard; in the past when it is now."""
+        """Return the boot clock time at which the node becomes, or became, suspect if no message arrives."""
         if node == self._setting.me:
             return inf
         config = self._setting.config
@@ -150,25 +159,32 @@ class Hearing:
         return self._asked_s.get(node, now.boot_s) + config.supervision.spare_after_s
 
     def is_doubtful(self, node: NodeId, now: Instant) -> bool:
-        """Whether the node is neither healthy nor gone."""
+        """Return whether the node has been silent for too long to count as healthy."""
         return self.doubtful_at_s(node, now) <= now.boot_s
 
 
 class Learned(msgspec.Struct, frozen=True):
-    """What a message of an executor amounts to: whether to evaluate, and which ballots it obeys that may be above this node's."""
+    """The result of handling an executor's message.
+
+    `touched` is true if replicas must be reconciled. `ballots` holds the (service, ballot) pairs that the
+    executor follows, which may outrank this node's ballots.
+    """
 
     touched: bool = False
     obeyed: tuple[tuple[ServiceId, Ballot], ...] = ()
 
 
 class SeatsView(Protocol):
-    """What a master needs to know of a service that keeps data (`keeping/inquiry.py`). None: the seats are being asked."""
+    """What a master needs to know to place a service with a volume (see `core/volumes/status.py`).
+
+    `rank_nodes` returns None while the volume replicas are being queried.
+    """
 
     def warmest(self, service: Service, now: Instant) -> list[NodeId] | None: ...
 
 
 class Supervisor:
-    """All services that this node masters."""
+    """Maintains the desired number of replicas for all services that this node masters."""
 
     def __init__(self, setting: Setting, masteries: Masteries, seats: SeatsView) -> None:
         self._seats = seats
@@ -182,7 +198,7 @@ class Supervisor:
         self._alarm = Alarm(setting.outbox, CheckDue)
 
     def took_over(self, mastery: Mastery, now: Instant) -> None:
-        """This node masters the service: its inventory goes on, beginning with what the former master told."""
+        """Seed a new master's inventory from the previous master's state and the election's survey."""
         began_s = mastery.survey.began_s if mastery.survey is not None else now.boot_s
         mastery.short_since_s = began_s
         for replica in mastery.knowledge.replicas if mastery.knowledge is not None else ():
@@ -193,7 +209,7 @@ class Supervisor:
             self._adopt(mastery, node, entry, now)
 
     def presence_changed(self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant) -> None:
-        """Nodes came (their executors are asked what they run) or went (their replicas are gone)."""
+        """Query the executors that came online, and drop the cached state of nodes that went offline."""
         for node in gone:
             self.hearing.forget(node)
             self._capacities.pop(node, None)
@@ -203,7 +219,8 @@ class Supervisor:
             service = self._setting.catalogue.service(mastery.service)
             secrets = service.secrets if service is not None else ()
             if any(key.node in appeared for secret in secrets for key in secret.keys):
-                # Who can read a secret of the service is here: executors that wait for that may be asked at once.
+                # A key holder has come online, so executors that refused for lack of keys can be retried at
+                # once.
                 mastery.refusals.clear()
         for node in appeared:
             entry = self._setting.presence.entry(node)
@@ -211,7 +228,7 @@ class Supervisor:
                 self._ask(node, list(self._mine), now)
 
     def clear(self) -> None:
-        """All soft knowledge is stale."""
+        """Drop all soft state about executors, as after a sleep."""
         self.hearing.clear()
         self._capacities.clear()
         self._told.clear()
@@ -221,14 +238,15 @@ class Supervisor:
     # Evaluation.
 
     def due(self, timer: CheckDue, now: Instant) -> None:
-        """Something may be due by itself."""
+        """Reconcile all mastered services, unless the timer is stale."""
         if self._alarm.rang(timer.epoch):
             self.evaluate_all(now)
 
     def evaluate_all(self, now: Instant, *, looks: bool = False) -> None:
-        """Look at every mastered service, that with the fewest living replicas first.
+        """Reconcile every mastered service, starting with those that have the fewest ready replicas.
 
-        `looks`: also at who is present, where absences are not acted upon at once.
+        Args:
+            check_presence: Drop the replicas on offline nodes even if `ElectionConfig.on_events` is false.
         """
         mine = self._mine
         if looks or self._setting.config.election.on_events:
@@ -250,14 +268,14 @@ class Supervisor:
             return
         self._expire(mastery, now)
         if service.lacking:
-            # Nothing starts, and what runs from before goes on. People are told, once.
+            # Start nothing, but keep existing replicas running. Notify users once.
             text = lacking_text(service)
             if text not in mastery.history:
                 self._note(mastery, text)
                 self._setting.outbox.notify("missing_secrets", text, service=mastery.service)
             return
         decision = self._decide(mastery, service, now)
-        # Asking the seats also lets two holders of the pen hear of each other.
+        # Querying the volume replicas also makes two primaries discover each other.
         in_question = service.specification.keeps and (decision.starts or len(mastery.replicas) > 1)
         if in_question and self._seats.warmest(service, now) is None:
             return
@@ -275,7 +293,7 @@ class Supervisor:
         replicas = tuple(self._judged(mastery, node, service, now) for node in mastery.replicas)
         free = hopeful = True
         if mastery.trim_now or any(item.outgoing for item in replicas):
-            # Only now it matters where placement would have them, and who else could take one.
+            # Placement ranks and free executors matter only when replicas may be stopped.
             verdicts = self._verdicts(mastery, service, now)
             ranks = {verdict.node: place for place, verdict in enumerate(verdicts)}
             replicas = tuple(msgspec.structs.replace(item, rank=ranks.get(item.node, 0)) for item in replicas)
@@ -307,7 +325,7 @@ class Supervisor:
         return decision
 
     def _judged(self, mastery: Mastery, node: NodeId, service: Service, now: Instant) -> Judged:
-        """The replica at `node`, as `decision` wants it."""
+        """Return the replica on `node` in the form that `plan_replicas` takes."""
         reported, entry = mastery.replicas[node], self._setting.presence.entry(node)
         phase = reported.replica.phase
         leaving = entry is not None and entry.announcement.contribution.draining
@@ -325,7 +343,7 @@ class Supervisor:
         )
 
     def _patience_s(self, replica: Replica) -> float:
-        """For how long a replica may be in a phase in which it does not serve."""
+        """Return how many seconds the replica may stay in its current phase before it is replaced."""
         phase = replica.phase
         if phase is ReplicaPhase.STARTING and (service := self._setting.catalogue.service(replica.service)):
             needed_s = service.specification.start_s(service.specification.object_bytes)
@@ -338,7 +356,7 @@ class Supervisor:
         return patience_s.get(phase, inf)
 
     def _blocked(self, mastery: Mastery, node: NodeId, now: Instant) -> str:
-        """Why this node gets no offer now although it is fit; empty when it may get one."""
+        """Return why a fit node gets no offer now, or "" if it may get one."""
         refused = mastery.refusals.get(node)
         if node in mastery.replicas:
             return "runs"
@@ -355,7 +373,9 @@ class Supervisor:
         return "doubtful" if heard_age_s is not None and self.hearing.is_doubtful(node, now) else ""
 
     def _is_hopeful(self, mastery: Mastery, node: NodeId, now: Instant) -> bool:
-        """Whether a node that gets no offer now may get one soon: then nothing has to stop to make room."""
+        """Return whether a blocked node may accept an offer soon, so that no replica has to stop to make
+        room.
+        """
         blocked = self._blocked(mastery, node, now)
         if blocked != "refused":
             return blocked in ("unheard", "busy")
@@ -375,7 +395,11 @@ class Supervisor:
         return not many_late and not presence.loop_was_late(now.boot_s)
 
     def _spares_left(self, now: Instant) -> int:
-        """How many more spares this node may start: a share of the replicas that it masters, but for one node's all."""
+        """Return how many more spare replicas this master may start.
+
+        The limit is a fraction of all replicas that it masters, but at least the number on any one suspect
+        node.
+        """
         wanted = spares = 0
         doubtful: dict[NodeId, int] = {}
         for mastery in self._mine.values():
@@ -388,7 +412,7 @@ class Supervisor:
         return max(int(wanted * self._config.spares_share), *doubtful.values(), 1) - spares
 
     def _next_check_s(self, now: Instant) -> float:
-        """The earliest moment at which something could be due by itself."""
+        """Return the boot clock time of the next timeout or periodic check."""
         moments: list[float] = []
         for mastery in self._mine.values():
             if mastery.phase is Phase.INVENTORY:
@@ -432,7 +456,8 @@ class Supervisor:
         self.hearing.heard(node, now)
         if entry.replica is None:
             reported = mastery.replicas.get(node)
-            # An offer may have crossed the answer; a replica that the executor has reported is known better.
+            # The response may predate an offer, so trust a replica that was reported under the current
+            # ballot.
             if reported is not None and reported.ballot != mastery.ballot:
                 del mastery.replicas[node]
         elif (entry.replica.service, entry.replica.node) == (entry.service, node):
@@ -440,7 +465,7 @@ class Supervisor:
             mastery.offers.pop(node, None)
 
     def _put(self, mastery: Mastery, replica: Replica, ballot: Ballot, now: Instant) -> None:
-        """A replica is reported."""
+        """Add or update a reported replica."""
         reported = mastery.replicas.get(replica.node)
         if reported is None or reported.replica.id != replica.id:
             mastery.replicas[replica.node] = Reported(replica, ballot, now.boot_s)
@@ -464,7 +489,7 @@ class Supervisor:
                 del pending[node]
 
     def _ask(self, node: NodeId, services: Sequence[ServiceId], now: Instant) -> None:
-        """Ask an executor again what it runs; no more often than it can answer."""
+        """Query an executor's inventory, at most once per `offer_timeout_s`."""
         if now.boot_s - self._asked_s.get(node, -inf) < self._config.offer_timeout_s or not services:
             return
         self._asked_s[node] = now.boot_s
@@ -475,7 +500,7 @@ class Supervisor:
             self._send(node, InventoryQuery(chosen))
 
     def inquire(self, service: ServiceId, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Somebody who mastered the service until now names executors with replicas: ask those that are unknown here."""
+        """Query the executors that a former master named, unless their replicas are already known."""
         mastery = self._mine.get(service)
         executors = self._setting.executors_for(service)
         if mastery is None:
@@ -487,7 +512,7 @@ class Supervisor:
     # Orders.
 
     def _start(self, mastery: Mastery, service: Service, spare: bool, now: Instant) -> bool:
-        """Offer a replica to one of the best executors. Returns whether there is any."""
+        """Offer a replica to one of the best executors, and return False if none is available."""
         verdicts = self._verdicts(mastery, service, now)
         available = [v for v in verdicts if v.fit and not self._blocked(mastery, v.node, now)]
         if service.specification.keeps is not None:
@@ -519,7 +544,11 @@ class Supervisor:
         available: list[Verdict],
         now: Instant,
     ) -> list[Verdict]:
-        """The seat that is farthest. Who would have to copy the data gets its turn only when no seat is to be hoped for."""
+        """Return the available node with the most recent volume replica.
+
+        Nodes that would have to copy the volume are returned only if no node with a volume replica may become
+        free.
+        """
         fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
         seats = [fit[node] for node in self._seats.warmest(service, now) or () if node in fit]
         free = [verdict for verdict in seats if verdict in available]
@@ -536,14 +565,14 @@ class Supervisor:
             self._setting.outbox.notify("trimmed", text, service=mastery.service, node=node)
 
     def _stop(self, mastery: Mastery, node: NodeId, why: str, now: Instant) -> None:
-        """Order the replica at a node to stop, draining first."""
+        """Order the replica on `node` to drain and stop."""
         reported = mastery.replicas[node]
         reported.ordered_s, reported.why = now.boot_s, why
         self._note(mastery, f"stops on {self._setting.name(node)}: {why}")
         self._send_stop(mastery, node, now)
 
     def _expire(self, mastery: Mastery, now: Instant) -> None:
-        """Give up offers without an answer; repeat stop orders that had no effect."""
+        """Time out unanswered offers, and repeat stop orders that had no effect."""
         for node, pending in list(mastery.offers.items()):
             if now.boot_s >= pending.due_s:
                 del mastery.offers[node]
@@ -554,7 +583,7 @@ class Supervisor:
                 self._send_stop(mastery, node, now)
 
     def _follow_number(self, mastery: Mastery, decision: Decision, started: int, now: Instant) -> None:
-        """Tell people when replicas are missing, and when the number is full again."""
+        """Publish an event when replicas are missing, and when the desired number is restored."""
         outbox, short_s = self._setting.outbox, mastery.short_since_s
         if not decision.missing:
             mastery.told_missing = 0
@@ -579,7 +608,9 @@ class Supervisor:
             outbox.notify("missing_replicas", text, service=mastery.service)
 
     def _refresh_capacities(self, mastery: Mastery, now: Instant) -> None:
-        """Nobody could take a replica: what executors said of their free places may have changed since."""
+        """Query executors for their capacity again, because none could take a replica by the cached
+        values.
+        """
         for node in self._setting.executors_for(mastery.service):
             if node in mastery.replicas or node in mastery.offers:
                 continue
@@ -587,7 +618,7 @@ class Supervisor:
                 self._ask(node, [mastery.service], now)
 
     def _preseed(self, mastery: Mastery, service: Service, decision: Decision, now: Instant) -> None:
-        """When all is well, the likeliest next executor gets the object ahead."""
+        """While the service is healthy, tell the most likely next executor to fetch its object in advance."""
         if decision.missing or decision.starts or mastery.offers:
             mastery.preseed_s = now.boot_s
             return
@@ -605,10 +636,10 @@ class Supervisor:
                 self._send(node, Preseed(mastery.service, version, holders))
             return
 
-    # What executors answer.
+    # Responses from executors.
 
     def inventory_answered(self, peer: NodeId, answer: InventoryAnswer, now: Instant) -> Learned:
-        """What runs at an executor."""
+        """Record an executor's capacity and its replicas of the services that this node masters."""
         self._heard(peer, answer.capacity, now)
         obeyed = []
         for entry in answer.entries if answer.ready else ():
@@ -619,7 +650,7 @@ class Supervisor:
         return Learned(bool(obeyed), tuple(obeyed))
 
     def offer_answered(self, peer: NodeId, answer: OfferAnswer, now: Instant) -> Learned:
-        """An executor accepted or refused."""
+        """Record that an executor accepted or refused an offer."""
         self._heard(peer, answer.capacity, now)
         mastery = self._mine.get(answer.service)
         pending = mastery.offers.get(peer) if mastery is not None else None
@@ -642,7 +673,7 @@ class Supervisor:
         return self._refused(answer, mastery)
 
     def stop_answered(self, peer: NodeId, answer: StopAnswer, now: Instant) -> Learned:
-        """An executor carries out a stop order, or refuses it."""
+        """Record that an executor accepted or refused a stop order."""
         self.hearing.heard(peer, now)
         mastery = self._mine.get(answer.service)
         reported = mastery.replicas.get(peer) if mastery is not None else None
@@ -660,7 +691,7 @@ class Supervisor:
         return Learned(True)
 
     def reported(self, peer: NodeId, report: ReplicaReport, now: Instant) -> Learned:
-        """An executor tells what runs there."""
+        """Update the known replicas and capacity of an executor from its report."""
         self._heard(peer, report.capacity, now)
         obeyed = [(entry.service, entry.ballot) for entry in report.refused]
         obeyed += [(entry.replica.service, entry.ballot) for entry in report.entries]
@@ -675,7 +706,9 @@ class Supervisor:
     def _reconcile(
         self, peer: NodeId, report: ReplicaReport, shared: list[SupervisionEntry], now: Instant
     ) -> bool:
-        """Know of the replicas at the executor what it reports. Returns whether that says anything of this node's services."""
+        """Make the known replicas on the executor match its report, and return whether any service was
+        affected.
+        """
         listed: dict[ServiceId, None] = {}
         touched = False
         for entry in report.entries:
@@ -717,16 +750,16 @@ class Supervisor:
         self.hearing.heard(peer, now)
         self._capacities[peer] = capacity
 
-    # What executors are told.
+    # Messages to executors.
 
     def flush(self, now: Instant) -> None:
-        """Tell at once every executor for which something changed what this node masters there."""
+        """Send a supervision request to each executor whose list of supervised services has changed."""
         for node, entries in self._shared().items():
             if self._told.get(node) != digest_of(entries):
                 self._send_supervision(node, entries, now)
 
     def interval(self, now: Instant) -> None:
-        """Tell every executor with replicas of this node's services what it masters there."""
+        """Send the periodic supervision request to each executor with a replica of a mastered service."""
         shared = self._shared()
         for node in [node for node in self._told if node not in shared]:
             del self._told[node]
@@ -734,13 +767,13 @@ class Supervisor:
             self._send_supervision(node, entries, now)
 
     def probe(self, node: NodeId, now: Instant) -> None:
-        """Ask one executor for a report now (a user agent could not reach a replica there)."""
+        """Request a report from one executor now, because a user agent could not reach a replica there."""
         entries = self._shared().get(node)
         if entries is not None:
             self._send_supervision(node, entries, now)
 
     def _shared(self) -> dict[NodeId, list[SupervisionEntry]]:
-        """Per executor's node the services of which this node masters a replica there, sorted."""
+        """Return, for each executor, the mastered services that have a replica on it, sorted."""
         shared: dict[NodeId, list[SupervisionEntry]] = {}
         for service, mastery in sorted(self._mine.items()):
             for node in mastery.replicas:
@@ -781,7 +814,10 @@ class Supervisor:
         mastery.history = [*mastery.history, text][-self._config.history_max :]
 
     def keys_asked(self, peer: NodeId, query: KeysQuery) -> None:
-        """An executor lacks the keys of secrets: if it was chosen, send holders to it, others at each attempt."""
+        """Order key holders to send keys to an executor that this master chose.
+
+        Each attempt uses other holders.
+        """
         mastery = self._mine.get(query.service)
         service = self._setting.catalogue.service(query.service)
         if mastery is None or service is None or peer not in mastery.placed():
@@ -798,10 +834,14 @@ class Supervisor:
         for place in range(first, first + count):
             self._send(holders[place % len(holders)], errand)
 
-    # What others are told.
+    # Queries for user agents.
 
     def locations(self, mastery: Mastery, now: Instant) -> tuple[Location, ...]:
-        """Where requests should go: replicas that serve on nodes beyond doubt; if there are none, any that live."""
+        """Return the replicas to which requests should be routed.
+
+        These are the serving replicas on nodes that are not suspect. If there are none, any serving replicas
+        are returned, and failing that, the unhealthy ones.
+        """
         nodes = sorted(mastery.replicas)
         phases = {node: mastery.replicas[node].replica.phase for node in nodes}
         serving = [n for n in nodes if phases[n] in SERVING and mastery.replicas[n].ordered_s is None]
@@ -810,12 +850,15 @@ class Supervisor:
         return tuple(mastery.location(node) for node in sound or serving or unhealthy)
 
     def verdicts(self, mastery: Mastery, now: Instant) -> list[Verdict]:
-        """Placement's judgement of every executor now, the best first."""
+        """Return the current placement verdict for every executor, best first."""
         service = self._setting.catalogue.service(mastery.service)
         return self._verdicts(mastery, service, now) if service is not None else []
 
     def forecast(self, mastery: Mastery, dead: NodeId, now: Instant) -> Forecast | None:
-        """What `decide` and placement say without this node; None before the inventory. Changes nothing and sends nothing."""
+        """Predict what would happen to the service if the node `dead` failed now, without side effects.
+
+        Returns None until the inventory is done.
+        """
         setting, service = self._setting, self._setting.catalogue.service(mastery.service)
         if service is None or mastery.phase is not Phase.ACTING:
             return None
@@ -827,7 +870,8 @@ class Supervisor:
         staying = tuple(one.node for one in self.locations(after, now))
         refusing = [node for node, one in mastery.refusals.items() if now.boot_s < one.retry_s]
         taken = dict.fromkeys((dead, *after.replicas, *after.offers, *refusing))
-        # A spare is placed while the silent node still counts, a successor when it does not: either may come first.
+        # A spare is placed while the silent node still counts, and a replacement after it is gone. Either may
+        # come first.
         takers = {
             verdict.node: share_taken(self._capacities.get(verdict.node), service.specification)
             for known in (mastery, after)
@@ -836,7 +880,8 @@ class Supervisor:
             )
         }
         if service.seats:
-            # It goes to a seat, however that spreads; and seats are given the keys of secrets ahead.
+            # The replica goes to a node with a volume replica regardless of spread, and those nodes get the
+            # keys of secrets in advance.
             fit = [v.node for v in self._verdicts(after, service, now) if v.fit and v.node not in taken]
             takers = {node: share_taken(self._capacities.get(node), service.specification) for node in fit}
         replicas = tuple(self._judged(after, node, service, now) for node in after.replicas)
@@ -864,7 +909,10 @@ class Supervisor:
         )
 
     def _verdicts(self, mastery: Mastery, service: Service, now: Instant) -> list[Verdict]:
-        """It costs a look at everybody who is here, so a group in which nothing is missing seldom asks."""
+        """Rank all executors for the service.
+
+        This visits every online node, so a healthy service rarely calls it.
+        """
         executors = self._setting.executors()
         if service.lacking:
             return [Verdict(node, False, 0.0, lacking_text(service)) for node in executors]

@@ -1,6 +1,6 @@
-"""What people and programs tell each other through the group.
+"""Messaging between the group's members and applications.
 
-letters      messages between members, sealed for their recipients
-happenings   events: of applications, and of the group itself
-journal      the order in which this node took both, for whoever reads on
+    mailbox       end-to-end encrypted messages between members
+    group_events  events that applications publish, and events of the group itself
+    journal       the local order of messages and events, which gives readers a cursor
 """

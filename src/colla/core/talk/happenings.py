@@ -1,9 +1,9 @@
-"""Events: what applications publish, and what happens to the group's members and services.
+"""Events that applications publish, and events about the group's members and services.
 
-Applications publish under topic names of their own (`Published`); what happens to the group is told by the one node that is
-responsible (`Happened`): the master of a service, the executor of a replica, the node that admitted somebody, the node at
-which a member changed a service. What it tells people on its own screen as a notice it tells everybody as a record. Both are
-streams of records, in two topics, so that a talkative application pushes nothing of the group's history out.
+Applications publish under their own topic names (`ApplicationEventBody`). A `GroupEvent` is published by the
+one responsible node: the master of a service, the executor of a replica, the admitting node, or the node on
+which a member made the change. Node events that concern the whole group become such records too. The two
+kinds are separate record streams, so a noisy application cannot push the group's history out of retention.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ from colla.model.record import TOPIC_EVENTS, TOPIC_HAPPENINGS, TOPIC_MESSAGES, K
 
 KIND_PUBLISHED, KIND_HAPPENED = "published", "happened"
 GROUP_TOPIC = "group"
-"""The name under which subscribers find the group's own events; no application may use it."""
+"""The topic name under which subscribers receive the group's own events. Applications may not use it."""
 TOPIC_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?")
 NAME_CHARS_MAX, TEXT_CHARS_MAX = 256, 4096
-"""Of what others write; what this version writes itself is shorter (`HappeningsConfig`)."""
+"""Limits for received events. This version writes shorter ones (`GroupEventsConfig`)."""
 TOLD_TO_ALL = {
     "admitted": "joined",
     "inherited": "role_changed",
@@ -74,9 +74,9 @@ TOLD_TO_ALL = {
     "keys_given": "keys_given",
     "branched": "branched",
 }
-"""Kinds of notices that concern the whole group, and of the events that they become."""
+"""Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
 ALWAYS_TOLD = ("keys_given", "exec")
-"""Kinds of events that are traces: none is left out for coming too often."""
+"""Event kinds that belong to the audit log and are never rate-limited."""
 SUBSCRIBER_CELL_PREFIX = "subscriber/"
 PLACE_BYTES = 8
 TRACE_CELL_PREFIX = "trace/"
@@ -86,7 +86,10 @@ _NO_OR_KEY = Meta(max_length=KEY_BYTES)
 
 
 class Published(msgspec.Struct, frozen=True, array_like=True):
-    """An application's event. `data` is JSON text; `service` names the service that published it, or is empty."""
+    """An event that an application published.
+
+    `data` is JSON text, and `service` is the publisher or empty.
+    """
 
     topic: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
     data: bytes
@@ -94,7 +97,10 @@ class Published(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Happened(msgspec.Struct, frozen=True, array_like=True):
-    """An event of the group: `kind` is stable, `text` is for people, the rest names whom it concerns, or is empty."""
+    """An event about the group's members, nodes or services.
+
+    `kind` is stable and `text` is for users. The ids say what the event concerns, and may be empty.
+    """
 
     kind: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
     text: Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -104,7 +110,7 @@ class Happened(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trace(msgspec.Struct, frozen=True, array_like=True):
-    """An event that people may ask for much later, and which computer told it when (Unix time)."""
+    """An event in the audit log, with the node that reported it and the Unix time in milliseconds."""
 
     at_ms: int
     author: NodeId
@@ -115,11 +121,14 @@ _published = msgspec.msgpack.Decoder(Published)
 _happened = msgspec.msgpack.Decoder(Happened)
 
 
-# What the API asks. Finding waits: `wait_s` is how long, at most, an empty answer is held back until there is something to find.
+# API requests. `wait_s` is the longest time that a long poll waits for a first result.
 
 
 class PublishEvent(Change, frozen=True):
-    """Publish an event under a topic's name. `data` is JSON text. Answer: `EventPublished`."""
+    """Request to publish an application event with JSON `data` under `topic`.
+
+    The response is `EventPublished`.
+    """
 
     writes: ClassVar[str] = TOPIC_MESSAGES
 
@@ -129,16 +138,18 @@ class PublishEvent(Change, frozen=True):
 
 
 class EventPublished(msgspec.Struct, frozen=True):
-    """The event is durable on `copies` nodes."""
+    """The id of a published event, and the number of nodes that durably store it."""
 
     event: bytes
     copies: int
 
 
 class FindEvents(Request, frozen=True):
-    """Events behind a place, or behind where a subscriber is; of some topics or all. Answer: `EventsFound`.
+    """Request for the events after position `after`, or after a subscriber's cursor. The response is
+    `EventPage`.
 
-    A new subscriber begins at the end, or with `past` at the beginning of what is kept.
+    Empty `topics` means all topics. A new subscriber starts at the end, or with `from_start` at the oldest
+    retained event. If there is no event, the request waits up to `wait_s` seconds.
     """
 
     after: int = 0
@@ -153,7 +164,10 @@ class FindEvents(Request, frozen=True):
 
 
 class FoundEvent(msgspec.Struct, frozen=True):
-    """One event. `data` is JSON text for an application's, empty for the group's; `kind` and `text` the other way."""
+    """One event with its journal position.
+
+    Application events have JSON `data`; group events have `kind` and `text`.
+    """
 
     place: int
     id: bytes
@@ -170,7 +184,10 @@ class FoundEvent(msgspec.Struct, frozen=True):
 
 
 class EventsFound(msgspec.Struct, frozen=True):
-    """The events in order; `place` is where to go on. `last`: no more can be found now."""
+    """A page of events in order.
+
+    The next page starts after `position`; `last` means that none is left for now.
+    """
 
     events: tuple[FoundEvent, ...]
     place: int
@@ -178,7 +195,7 @@ class EventsFound(msgspec.Struct, frozen=True):
 
 
 class TakeEvents(Request, frozen=True):
-    """The subscriber has taken everything up to that place. Answer: `Subscriber`."""
+    """Request to advance a subscriber's cursor to `position`. The response is `SubscriberPosition`."""
 
     subscriber: str
     place: int
@@ -188,7 +205,7 @@ class TakeEvents(Request, frozen=True):
 
 
 class ForgetSubscriber(Request, frozen=True):
-    """Drop a subscriber's cursor. Answer: `Subscriber`, as it was."""
+    """Request to delete a subscriber's cursor. The response is its last `SubscriberPosition`."""
 
     subscriber: str
 
@@ -197,14 +214,17 @@ class ForgetSubscriber(Request, frozen=True):
 
 
 class Subscriber(msgspec.Struct, frozen=True):
-    """Where a subscriber is."""
+    """The journal position up to which a subscriber has acknowledged events."""
 
     name: str
     place: int
 
 
 class TraceCommand(Request, frozen=True):
-    """That computer is about to have a command run beside a replica here. Answer: None, once the trace is on the disk."""
+    """Request to audit a command that the node `requester` is about to run in a local replica.
+
+    The response is None, and is sent once the audit record is on disk.
+    """
 
     asker: NodeId
     service: ServiceId
@@ -215,13 +235,13 @@ class TraceCommand(Request, frozen=True):
 
 
 class FollowingDue(Timer, frozen=True):
-    """A request for events was held back for long enough. Stale once it is answered."""
+    """Timer that ends a long poll for events. It is stale if the request was already answered."""
 
     request: int
 
 
 class Happenings:
-    """Events as this node's programs ask for them: published, found, followed by subscribers; and those that it tells itself."""
+    """Handles requests to publish, list and subscribe to events, and publishes this node's group events."""
 
     TOPICS = (TOPIC_EVENTS, TOPIC_HAPPENINGS)
 
@@ -250,11 +270,13 @@ class Happenings:
         self._changing: dict[int, Happened] = {}
 
     def start(self, now: Instant) -> None:
-        """Events whose places a crash prevented get them now."""
+        """Assign journal positions to events that a crash left without one."""
         self._take((), now)
 
     def _take(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Records changed, or frontiers moved: answer who waits for what came."""
+        """Update the journal after records or frontiers changed, and respond to long polls that now have
+        results.
+        """
         if self.journal.take(changes).placed:
             for request_id, request in self._held.all():
                 found = self._find(request)
@@ -264,28 +286,30 @@ class Happenings:
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """These keys have other records than before."""
+        """Add new event records to the journal, and wake the long polls."""
         concerned = [change for change in changes if change.topic in self.TOPICS]
         if concerned:
             self._take(concerned, now)
 
     @hears(SessionEnded)
     def session_ended(self, *session: Any) -> None:
-        """Frontiers may have moved without any record that is new, and writing may be allowed."""
+        """Update the journal and publish queued events, since a session may move frontiers and allow
+        writes.
+        """
         now = session[-1]
         self._take((), now)
         self._flush(now)
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> None:
-        """Authors may count that did not."""
+        """Update the journal, since records of more authors may be valid now."""
         self._take((), now)
 
     # Requests.
 
     @hears(FindEvents)
     def find(self, request_id: int, request: FindEvents, now: Instant) -> None:
-        """Answer when there is something to find, or its time is over."""
+        """Respond with the matching events, waiting up to `wait_s` seconds if there is none yet."""
         if request.subscriber:
             self.subscribers.place(request.subscriber, 0 if request.past else self.journal.last)
         found = self._find(request)
@@ -294,21 +318,21 @@ class Happenings:
 
     @hears(FollowingDue)
     def following_due(self, timer: FollowingDue, late_s: float, now: Instant) -> None:
-        """A request was held for long enough."""
+        """Respond to a long poll that has timed out."""
         request = self._held.release(timer.request)
         if request is not None:
             self._answer(timer.request, self._find(request))
 
     @hears(TakeEvents)
     def taken(self, request_id: int, request: TakeEvents, now: Instant) -> None:
-        """A subscriber goes on."""
+        """Advance a subscriber's cursor, and respond with its position."""
         name = request.subscriber
         place = self.subscribers.taken(name, request.place, self.journal.last)
         self._answer(request_id, Subscriber(name, place))
 
     @hears(ForgetSubscriber)
     def forget(self, request_id: int, request: ForgetSubscriber, now: Instant) -> None:
-        """A subscriber comes no more."""
+        """Delete a subscriber's cursor, and respond with its last position."""
         name = request.subscriber
         place = self.subscribers.all().get(name, 0)
         self.subscribers.forget(name)
@@ -316,7 +340,11 @@ class Happenings:
 
     @hears(PublishEvent)
     def publish(self, request_id: int, request: PublishEvent, now: Instant) -> None:
-        """Raises `CollaError`: `bad_topic`, `too_large`."""
+        """Write an application event, and respond when it is durable.
+
+        Raises:
+            CollaError: `bad_topic` or `too_large`.
+        """
         check_topic(request.topic, self._config.topic_chars_max)
         if len(request.data) > self._config.data_bytes_max:
             limit = (
@@ -337,7 +365,7 @@ class Happenings:
     def _find(self, request: FindEvents) -> EventsFound:
         place = request.after
         if request.subscriber:
-            # A request that is held may outlive its subscriber: then there is nothing to find for it.
+            # A long poll may outlive its subscriber, in which case it returns nothing.
             place = self.subscribers.all().get(request.subscriber, self.journal.last)
         limit = max(1, min(request.limit, self._config.found_max))
         found: list[FoundEvent] = []
@@ -380,11 +408,14 @@ class Happenings:
     def _answer(self, request_id: int, result: Any) -> None:
         self._setting.outbox.put(Answer(request_id, result))
 
-    # Traces.
+    # The audit log.
 
     @hears(TraceCommand)
     def trace_command(self, request_id: int, request: TraceCommand, now: Instant) -> None:
-        """The group is told the program; its arguments, which may hold passwords, stay on this computer."""
+        """Record an exec in the audit log, and publish it as a group event.
+
+        The group sees only the program name. The arguments may contain passwords and stay on this node.
+        """
         setting = self._setting
         member = setting.membership.owner_of(request.asker) or MemberId(b"")
         who = f"{_member(setting, member)} on {setting.name(request.asker)}"
@@ -398,7 +429,7 @@ class Happenings:
         self._answer(request_id, None)
 
     def traces(self) -> list[Trace]:
-        """Those that this computer keeps of itself, and those of others that are still among the group's events."""
+        """Return this node's audit log, plus the audited events of other nodes that are still retained."""
         found = self._traces.all()
         for place, record in self.journal.after(0):
             one = self._read(place, record)
@@ -408,7 +439,7 @@ class Happenings:
         return found
 
     def unkept(self) -> dict[ServiceId, dict[NodeId, str]]:
-        """What computers have told, since a service was last updated, of its writing where nothing is kept."""
+        """Return the nodes' warnings, since each service's last update, that it writes outside its volume."""
         for place, record in self.journal.after(self._unkept_place):
             one = self._read(place, record)
             if one is not None and one.kind == "unkept" and self._setting.catalogue.service(one.service):
@@ -418,10 +449,12 @@ class Happenings:
         self._unkept_place = self.journal.last
         return self._unkept
 
-    # What the group tells.
+    # Publishing group events.
 
     def noticed(self, notice: Notice, now: Instant) -> None:
-        """This node told its people something: perhaps it concerns everybody."""
+        """Publish a node event as a group event if it concerns the whole group and is within the rate
+        limit.
+        """
         kind = self._telling.kind_of(notice, now)
         if kind:
             event = event_of_notice(self._setting, kind, notice)
@@ -430,22 +463,25 @@ class Happenings:
             self._tell(event, now)
 
     def requested(self, request_id: int, request: Any, now: Instant) -> None:
-        """A member changes the group or a service at this node: when it is done, everybody hears of it."""
+        """Prepare the group event for an API request that changes the group or a service.
+
+        It is published on success.
+        """
         change = event_of_request(self._setting, request) if self._config.group_told else None
         if isinstance(request, Depart) and change is not None:
-            # Who is gone tells nothing more.
+            # A node cannot publish after it has left, so publish now.
             self._tell(change, now)
         elif change is not None:
             self._changing[request_id] = change
 
     def answered(self, request_id: int, result: Any, now: Instant) -> None:
-        """This node answered a request: what it changed is done, or was refused."""
+        """Publish the event that was prepared for a request, unless the request was rejected."""
         change = self._changing.pop(request_id, None)
         if change is not None and not isinstance(result, Refusal):
             self._tell(change, now)
 
     def _flush(self, now: Instant) -> None:
-        """Tell what waited for the permission to write."""
+        """Publish the queued group events while writes are possible."""
         setting = self._setting
         while self._untold and self._book.writable(TOPIC_HAPPENINGS):
             event = with_service(self._setting, self._untold[0])
@@ -466,7 +502,7 @@ class Happenings:
 
 
 def event_of(record: Record) -> Published | Happened | None:
-    """The event in a held record; None for kinds that this version does not know, in the topic where they stand."""
+    """Decode the event in a stored record. Return None if its kind is unknown in its topic."""
     what = (record.log.topic, record.key.kind)
     if what == (TOPIC_EVENTS, KIND_PUBLISHED):
         return _published.decode(record.body)
@@ -476,7 +512,7 @@ def event_of(record: Record) -> Published | Happened | None:
 
 
 def check_topic(topic: str, chars_max: int) -> str:
-    """Return the name of an application's topic, or raise `CollaError("bad_topic")`."""
+    """Return `topic` if applications may use it as a topic name, or else raise `CollaError("bad_topic")`."""
     if topic == GROUP_TOPIC or len(topic) > chars_max or TOPIC_PATTERN.fullmatch(topic) is None:
         raise CollaError(
             "bad_topic",
@@ -487,11 +523,11 @@ def check_topic(topic: str, chars_max: int) -> str:
 
 
 class Subscribers:
-    """Durable cursors: up to which place of the journal each subscriber of this node has taken the events.
+    """Durable cursors that record up to which journal position each local subscriber has acknowledged events.
 
-    A subscriber is a name that a program chooses. It begins at the end (or, if it asks, with all that is still kept), and
-    goes on where it was for as long as it is not forgotten. A cursor moves only when the program says that it has taken what
-    it got: a program that crashes before gets it again.
+    A subscriber is a name that an application chooses, and it exists until it is removed. Its cursor moves
+    only on acknowledgment, so delivery is at least once: an application that crashes earlier receives the
+    events again.
     """
 
     def __init__(self, subscribers_max: int, outbox: Outbox, durable: Durable) -> None:
@@ -504,18 +540,19 @@ class Subscribers:
         }
 
     def all(self) -> dict[str, int]:
-        """Every subscriber and its place."""
+        """Return the cursor position of every subscriber, by name."""
         return dict(self._places)
 
     @property
     def greatest(self) -> int:
-        """The greatest place of any cursor; 0 when there is none."""
+        """The highest position of any cursor, or 0 if there is none."""
         return max(self._places.values(), default=0)
 
     def place(self, name: str, first: int) -> int:
-        """Where the subscriber goes on; a new one begins behind `first`.
+        """Return the subscriber's position, creating its cursor at position `first` if it is new.
 
-        Raises `CollaError`: `bad_subscriber` for a name that cannot be, `busy` when there are too many.
+        Raises:
+            CollaError: `bad_subscriber` for an invalid name, or `busy` if there are too many subscribers.
         """
         known = self._places.get(name)
         if known is not None:
@@ -536,9 +573,11 @@ class Subscribers:
         return first
 
     def taken(self, name: str, place: int, last: int) -> int:
-        """The subscriber has taken everything up to that place; returns where it stands. A cursor never goes back.
+        """Advance a cursor to `position` and return its new position. It never moves backward or beyond
+        `last`.
 
-        Raises `CollaError("not_found")`.
+        Raises:
+            CollaError: `not_found` if there is no such subscriber.
         """
         known = self._known(name)
         if known < place <= last:
@@ -546,7 +585,7 @@ class Subscribers:
         return self._places[name]
 
     def forget(self, name: str) -> None:
-        """Drop the cursor. Raises `CollaError("not_found")`."""
+        """Delete a subscriber's cursor, or raise `CollaError("not_found")`."""
         self._known(name)
         del self._places[name]
         self._outbox.persist(DropCell(SUBSCRIBER_CELL_PREFIX + name))
@@ -562,7 +601,9 @@ class Subscribers:
 
 
 class OwnTraces:
-    """The newest traces of this computer, of each kind, in cells: everyday events push none of them out."""
+    """This node's latest audit records of each kind, stored locally so that other events cannot displace
+    them.
+    """
 
     def __init__(self, config: HappeningsConfig, outbox: Outbox, durable: Durable) -> None:
         self._config = config
@@ -577,11 +618,11 @@ class OwnTraces:
                 outbox.persist(DropCell(name))
 
     def all(self) -> list[Trace]:
-        """Oldest first."""
+        """Return all audit records, oldest first."""
         return list(self._kept.values())
 
     def keep(self, trace: Trace) -> None:
-        """One more, perhaps for the oldest of its kind."""
+        """Persist an audit record, and drop the oldest of its kind beyond the limit."""
         event, number = trace.event, max(self._kept, default=0) + 1
         self._kept[number] = trace = replace(
             trace, event=replace(event, text=event.text[: self._config.trace_chars_max])
@@ -594,12 +635,11 @@ class OwnTraces:
 
 
 class Telling:
-    """Which notices of this node are events of the group, and how often one may be told.
+    """Decides which node events become group events, and rate-limits them.
 
-    A notice of who is responsible for a matter (the master of a service, the executor of a replica, the node
-    that admitted somebody) concerns everybody: it becomes a record, told by that one node. What flaps is told a few times at
-    once and then once in a while, so that it does not push everything else out of what is kept: each kind has a bucket for
-    each service, or node.
+    A node event concerns the whole group if it comes from the responsible node: the master of a service, the
+    executor of a replica, or the admitting node. A token bucket for each kind and service or node stops a
+    flapping condition from pushing other events out of retention.
     """
 
     def __init__(self, config: HappeningsConfig) -> None:
@@ -607,7 +647,9 @@ class Telling:
         self._buckets: dict[tuple[str, bytes], tuple[float, float]] = {}
 
     def kind_of(self, notice: Notice, now: Instant) -> str:
-        """The kind of the event that the notice becomes; empty when it is none, or was told too often."""
+        """Return the kind of group event to publish for `node_event`, or "" if there is none or it is
+        rate-limited.
+        """
         kind = TOLD_TO_ALL.get(notice.kind, "") if self._config.group_told else ""
         if not kind or kind in ALWAYS_TOLD:
             return kind
@@ -623,14 +665,14 @@ class Telling:
         return kind if enough else ""
 
 
-# What members ask of this node, and what its rooms tell it, in words for the whole group.
+# Turning API requests and node events into group events.
 
 
 CREATED = "created"
 
 
 def event_of_request(setting: Setting, request: Any) -> Happened | None:
-    """The event that this request of the API becomes once it is done; None when it changes nothing of the kind."""
+    """Return the group event to publish when an API request succeeds, or None if the request causes none."""
     me = setting.membership.owner_of(setting.me)
     if me is None:
         return None
@@ -699,8 +741,8 @@ def _change_of_group(setting: Setting, me: MemberId, request: Any) -> Happened |
 
 
 def event_of_notice(setting: Setting, kind: str, notice: Notice) -> Happened:
-    """The event of that kind that a notice of this node becomes."""
-    # What names no node is about the one that tells it.
+    """Build the group event of the given `kind` for one of this node's events."""
+    # A node event that names no node is about this node.
     about = notice.node or setting.me
     node, service = setting.name(about), _service(setting, notice.service)
     owner = setting.membership.owner_of(about)
@@ -728,7 +770,7 @@ def event_of_notice(setting: Setting, kind: str, notice: Notice) -> Happened:
 
 
 def with_service(setting: Setting, event: Happened) -> Happened:
-    """A service that was just created has an id now."""
+    """Return `event` with the id of the service filled in, if it reports a service that was just created."""
     if event.kind != CREATED or event.service:
         return event
     name = event.text.rpartition(" ")[2]
@@ -747,7 +789,7 @@ def _service(setting: Setting, service: ServiceId) -> str:
 
 
 def register_events(book: RecordBook, config: HappeningsConfig, quotas: QuotaConfig) -> None:
-    """Let the book hold events, the newest of each log; the group's and the applications' apart."""
+    """Register the separate streams of group events and application events in the record set."""
     book.register(
         TOPIC_HAPPENINGS,
         check_happened,
@@ -763,12 +805,12 @@ def register_events(book: RecordBook, config: HappeningsConfig, quotas: QuotaCon
 
 
 def check_published(record: Record) -> None:
-    """Raise `ValueError` when an application's event breaks the rules. Bodies of other kinds are kept and forwarded."""
+    """Raise `ValueError` if an application event is malformed or uses the group's topic. Other kinds pass."""
     if record.key.kind == KIND_PUBLISHED and _published.decode(record.body).topic == GROUP_TOPIC:
         raise ValueError("no application speaks for the group")
 
 
 def check_happened(record: Record) -> None:
-    """Raise `ValueError` when an event of the group breaks the rules."""
+    """Raise `ValueError` if a group event's record is malformed. Other kinds pass."""
     if record.key.kind == KIND_HAPPENED:
         _happened.decode(record.body)

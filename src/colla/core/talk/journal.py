@@ -1,15 +1,16 @@
-"""The order in which this node took the records of streams: what readers on this node count by.
+"""A local, durable order of stream records, which gives readers a cursor.
 
-Records come in any order, from many authors. Readers (an inbox, a subscriber that was away) want each author's in
-order, each once, and a position to go on from. So every record gets a *place*, 1, 2, 3…, as soon as everything before
-it in its log is held. Places are this node's own and mean nothing elsewhere.
+Records arrive from many authors in any order. A reader, such as an inbox or a subscriber, needs each author's
+records in order, once each, and a position to resume from. Each record therefore gets a *position* 1, 2, 3,
+... as soon as all earlier records of its log have arrived. Positions are meaningless on other nodes.
 
 Invariants:
-- A place is given once, lasts as long as its record, and is on the disk before anybody is told of it.
-- Of each log the places grow with the numbers. The exception is a second branch that an old disk brought to light: its
-  records come when they come.
-- No key of an author has two places: what a node says again in a new log after such a fork is the same once more.
-- A record that does not count (yet), and all after it in its log, wait for the membership.
+- A position is assigned once, lasts as long as its record, and is on disk before any reader sees it.
+- Within a log, positions increase with record numbers. The exception is the second branch of a forked log,
+  whose records are added as they arrive.
+- An author's key has at most one position, so a record that is reissued after a fork does not appear twice.
+- A record whose author is not authorized yet waits for a membership change, and so do all later records of
+  its log.
 """
 
 from __future__ import annotations
@@ -35,14 +36,16 @@ R = TypeVar("R")
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """What changed: records with their new places, in order, and records that are kept no more."""
+    """The result of a journal update: new (position, record) pairs in order, and the records that were
+    dropped.
+    """
 
     placed: list[tuple[int, Record]]
     gone: list[Record]
 
 
 class HeldStreams(Protocol):
-    """What a journal reads of the records."""
+    """The part of the record set's interface that a journal reads."""
 
     def all_records(self, topic: str) -> tuple[Record, ...]: ...
     def versions(self, topic: str, key: Key) -> tuple[Record, ...]: ...
@@ -50,13 +53,13 @@ class HeldStreams(Protocol):
 
 
 def author_of(membership: MembershipView, record: Record) -> MemberId | None:
-    """The member whose word a record is; None when it does not count."""
+    """Return the member who wrote `record`, or None if the record is invalid under the current membership."""
     writer = membership.writer(record)
     return writer.member if writer is not None else None
 
 
 class Journal:
-    """The places of all records of some streams."""
+    """Assigns durable, increasing local positions to the records of some stream topics."""
 
     def __init__(
         self,
@@ -68,7 +71,12 @@ class Journal:
         durable: Durable,
         given_before: int = 0,
     ) -> None:
-        """`counts` tells whether a record's author had the right to write it; `given_before` is a place known to be given."""
+        """Load the journal from disk.
+
+        Args:
+            is_valid: Returns whether a record's author was authorized to write it.
+            min_position: A position that is known to have been assigned, and must not be reused.
+        """
         self._topics = topics
         self._records = records
         self._counts = counts
@@ -84,19 +92,25 @@ class Journal:
 
     @property
     def last(self) -> int:
-        """The greatest place given; 0 when none is."""
+        """The highest assigned position, or 0 if there is none."""
         return self._last
 
     def after(self, place: int) -> Iterable[tuple[int, Record]]:
-        """The records behind that place, in order. A place that this node never gave counts as 0: nothing is lost."""
+        """Iterate over the (position, record) pairs after `position`, in order.
+
+        A position beyond the last assigned one is treated as 0, so that the reader misses nothing.
+        """
         first = bisect_right(self._order, place if place <= self._last else 0)
         return ((at, self._at[at]) for at in self._order[first:])
 
     def take(self, changes: Sequence[RecordChange] = ()) -> Taken:
-        """Give places to what is complete now; returns the new records, and those that are kept no more.
+        """Assign positions to the records whose predecessors have all arrived, and forget dropped records.
 
-        `changes` are the keys with other records than before. To be called as well after a session, which may have
-        moved frontiers, and when the membership changed.
+        Call this when records change, after a session, which may move frontiers, and when the membership
+        changes.
+
+        Args:
+            changes: The keys whose records have changed.
         """
         fresh: list[Record] = []
         gone: list[Record] = []
@@ -117,10 +131,10 @@ class Journal:
             self._outbox.persist(*writes)
         return Taken(placed, gone)
 
-    # Inside.
+    # Helpers.
 
     def _late(self, change: RecordChange) -> list[Record]:
-        """Records of a branch that comes to light although its log was complete without it."""
+        """Return records of a forked branch that arrived after their numbers were already processed."""
         return [
             record
             for record in self._records.versions(change.topic, change.key)
@@ -135,7 +149,7 @@ class Journal:
         return [record for record in placed if record.digest not in held]
 
     def _give(self, record: Record) -> bool:
-        """Give the next place, unless the same was said before."""
+        """Assign the next position and return True, unless the author's key already has one."""
         places = self._keys.get((record.log.topic, record.key), ())
         if any(self._at[place].log.node == record.log.node for place in places):
             return False
@@ -181,7 +195,7 @@ class Journal:
 
 
 def _in_order(records: Iterable[Record]) -> list[Record]:
-    """By stamp, as far as the order of each log allows: a record is never put before one of a lower number."""
+    """Sort records by timestamp, but never put a record before an earlier one of the same log."""
     latest: dict[Log, Stamp] = {}
     ranked: list[tuple[Stamp, Log, int, bytes, Record]] = []
     by_log = sorted(
@@ -201,7 +215,7 @@ def _place_in(text: str) -> int | None:
 
 
 class HeldRequests(Generic[R]):
-    """Requests of readers that wait until there is something to answer, or their time is over. Their number is bounded."""
+    """A bounded set of long-poll requests that wait for a result or a timeout."""
 
     def __init__(self, bounds: HappeningsConfig, outbox: Outbox, timer: Callable[[int], Timer]) -> None:
         self._held_max = bounds.waiting_max
@@ -211,7 +225,10 @@ class HeldRequests(Generic[R]):
         self._held: dict[int, R] = {}
 
     def hold(self, request_id: int, request: R, wait_s: float, now: Instant) -> bool:
-        """Let the request wait; False when it may not, and must be answered now."""
+        """Park a request for up to `wait_s` seconds.
+
+        Return False if it cannot wait and must be answered now.
+        """
         if wait_s <= 0.0 or len(self._held) >= self._held_max:
             return False
         self._held[request_id] = request
@@ -219,9 +236,9 @@ class HeldRequests(Generic[R]):
         return True
 
     def all(self) -> list[tuple[int, R]]:
-        """All that wait, in the order in which they came."""
+        """Return the waiting (request id, request) pairs in arrival order."""
         return list(self._held.items())
 
     def release(self, request_id: int) -> R | None:
-        """The request waits no more; None when it did not."""
+        """Remove and return a waiting request, or return None if it is not waiting."""
         return self._held.pop(request_id, None)

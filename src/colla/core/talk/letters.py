@@ -1,10 +1,12 @@
-"""Messages between members: sealed for the computers of their recipients, and filed in the mailboxes of these.
+"""End-to-end encrypted messages between members, and each node's mailbox.
 
-Every node holds all messages, as records; everybody sees who wrote to whom and when, and only the recipients see what. A
-message is one letter or, where its recipients have many computers, several with the same content, each with the keys for some
-of them. Its content is sealed once, under a key of its own; that key is wrapped for each computer of each recipient, and of
-the author's member (`model/sealing.py`). A wrap is bound to group, message and author, so that nobody can put another's
-letter into a record of his own. That the author wrote it is proven by the signature of the record, as for every record.
+Every node stores all messages as records. Senders, recipients and times are visible to all members, but only
+the recipients can read the content. The content is encrypted once with its own key. That key is wrapped for
+each node of the recipients and of the sender (`model/encryption.py`). If there are many nodes, a message is
+split into several envelopes that have the same ciphertext and different wrapped keys.
+
+A wrapped key is bound to the group, the message and the author, so an attacker cannot republish another's
+envelope as its own. The record's signature proves authorship.
 """
 
 from __future__ import annotations
@@ -41,11 +43,14 @@ RECEIPTED_CELL = "messages/receipted"
 PLACE_BYTES = 8
 
 
-# What the API asks. Finding waits: `wait_s` is how long, at most, an empty answer is held back until there is something to find.
+# API requests. `wait_s` is the longest time that a long poll waits for a first result.
 
 
 class SendMessage(Change, frozen=True):
-    """Send a text to members; to all the others when `to` is empty. Answer: `MessageSent`."""
+    """Request to send a text to the members in `to`, or to all others if it is empty.
+
+    The response is `MessageSent`.
+    """
 
     writes: ClassVar[str] = TOPIC_MESSAGES
 
@@ -55,7 +60,9 @@ class SendMessage(Change, frozen=True):
 
 
 class MessageSent(msgspec.Struct, frozen=True):
-    """The message is durable on `copies` nodes, sealed for so many computers of its recipients."""
+    """The id of a sent message, the number of recipient nodes that can decrypt it, and its durable
+    `copies`.
+    """
 
     message: bytes
     computers: int
@@ -63,7 +70,10 @@ class MessageSent(msgspec.Struct, frozen=True):
 
 
 class FindMessages(Request, frozen=True):
-    """Messages behind a place: to this member, or sent by this member. Answer: `MessagesFound`."""
+    """Request for this member's received or `sent` messages after position `after`.
+
+    The response is `MessagePage`.
+    """
 
     after: int = 0
     sent: bool = False
@@ -73,7 +83,10 @@ class FindMessages(Request, frozen=True):
 
 
 class FoundMessage(msgspec.Struct, frozen=True):
-    """One message. `content` is None when it cannot be read on this computer (it was sent before it joined)."""
+    """One message with its journal position.
+
+    `content` is None if this node cannot decrypt it, as when it joined later.
+    """
 
     place: int
     id: bytes
@@ -86,7 +99,10 @@ class FoundMessage(msgspec.Struct, frozen=True):
 
 
 class MessagesFound(msgspec.Struct, frozen=True):
-    """The messages in order; `place` is where to go on. `last`: no more can be found now."""
+    """A page of messages in order.
+
+    The next page starts after `position`; `last` means that none is left for now.
+    """
 
     messages: tuple[FoundMessage, ...]
     place: int
@@ -94,7 +110,10 @@ class MessagesFound(msgspec.Struct, frozen=True):
 
 
 class MarkRead(Change, frozen=True):
-    """The member has read these messages: on every computer, and the authors are told. Answer: `MarkedRead`."""
+    """Request to mark messages as read on all of this member's nodes and notify the senders.
+
+    The response is `MarkedRead`.
+    """
 
     writes: ClassVar[str] = TOPIC_MESSAGES
 
@@ -102,33 +121,30 @@ class MarkRead(Change, frozen=True):
 
 
 class MarkedRead(msgspec.Struct, frozen=True):
-    """So many of them were not read before."""
+    """The response to `MarkRead`: how many of the messages were unread before."""
 
     count: int
 
 
 class FindingDue(Timer, frozen=True):
-    """A request for messages was held back for long enough. Stale once it is answered."""
+    """Timer that ends a long poll for messages. It is stale if the request was already answered."""
 
     request: int
 
 
 class ReceiptsDue(Timer, frozen=True):
-    """Say which messages came. Harmless when nothing is owed any more."""
+    """Timer to write the pending delivery receipts, if there are any."""
 
 
 class Mailbox:
-    """The messages of this node's member: what came, what was read, what became of what was sent.
+    """The inbox and the sent messages of this node's member, with their delivery and read receipts.
 
-    Owns: which messages the member has read (on any computer), and the receipts that are still to be written. A message is
-    delivered when a computer of the recipient holds it and can open it. Receipts go out together after a moment. Of several
-    computers of one member that are here the nearest to it by rendezvous is the first to say what came; the others hear that,
-    and are silent.
+    A message is delivered when a node of the recipient stores it and can decrypt it. Delivery receipts are
+    batched. If a member has several online nodes, the first in rendezvous order writes the receipt, and the
+    others see it and skip theirs. Messages stay encrypted in memory until they are read.
 
-    What is held of a letter in memory is its record and whether it is for this computer; it is opened when somebody reads it.
-
-    Invariants: a message comes into the inbox once, in its author's order; whether it was read is known for as long as the
-    letter is kept, whatever became of the receipt.
+    Invariants: a message enters the inbox once, in its author's order. Its read state lasts as long as the
+    message is retained, even if the receipt is not.
     """
 
     def __init__(self, setting: Setting, book: RecordBook, writes: Writes) -> None:
@@ -157,7 +173,7 @@ class Mailbox:
         self._places: dict[bytes, int] = {}
         self._read: dict[bytes, None] = {}
         self._owed: dict[bytes, None] = {}
-        """Messages whose delivery is to be confirmed."""
+        """The messages for which a delivery receipt still has to be written."""
         self._receipted = int.from_bytes(cells.get(RECEIPTED_CELL, b""))
         self._alarm_set = False
         for name in sorted(cells):
@@ -166,7 +182,7 @@ class Mailbox:
         self._file_all()
 
     def start(self, now: Instant) -> None:
-        """Letters whose receipt a crash prevented get it now."""
+        """Update the journal, and queue the delivery receipts that a crash prevented."""
         self._take((), now)
         late = [place for place, _ in self.journal.after(0) if place > self._receipted]
         self._owe([self._inbox[place] for place in late if place in self._inbox], now)
@@ -174,20 +190,25 @@ class Mailbox:
     # Reading.
 
     def inbox(self, after: int, *, unread: bool = False) -> Iterable[FoundMessage]:
-        """The messages to this member behind that place, in order; with `unread` only those not read yet."""
+        """Yield this member's received messages after position `after`, in order, optionally only the unread
+        ones.
+        """
         for place, entry in self._inbox.items():
             if place <= after or (unread and entry.message in self._read):
                 continue
-            # Whoever was removed wrote nothing any more from some place on, however long ago that came.
+            # Removing a member can invalidate messages that arrived long ago.
             if self._author_of(entry.record) is not None:
                 yield self._found(place, entry)
 
     def sent(self, after: int) -> Iterable[FoundMessage]:
-        """The messages of this member behind that place, in order."""
+        """Iterate over this member's sent messages after position `after`, in order."""
         return (self._found(place, entry) for place, entry in self._sent.items() if place > after)
 
     def receipts(self) -> dict[bytes, dict[tuple[MemberId, str], int]]:
-        """When (ms of Unix time, by the recipients' clocks) messages were delivered to whom, and read by whom."""
+        """Return all receipts, as message id -> (recipient, "delivered" or "read") -> time.
+
+        Times are Unix milliseconds on the recipient's clock.
+        """
         found: dict[bytes, dict[tuple[MemberId, str], int]] = {}
         for record in self._book.all_records(TOPIC_RECEIPTS):
             member = self._author_of(record)
@@ -204,7 +225,12 @@ class Mailbox:
 
     @hears(SendMessage)
     def send(self, request_id: int, request: SendMessage, now: Instant) -> None:
-        """Raises `CollaError`: `empty_message`, `too_large`, `too_many_recipients`, `not_found`."""
+        """Encrypt a message for its recipients' nodes, write it, and respond when it is durable.
+
+        Raises:
+            CollaError: `empty_message`, `too_large`, `too_many_recipients`, or `not_found` for an unknown
+                member.
+        """
         setting, me = self._setting, self._setting.member()
         to = tuple(dict.fromkeys(request.to))
         self._check(to, request.text)
@@ -223,21 +249,23 @@ class Mailbox:
 
     @hears(FindMessages)
     def find(self, request_id: int, request: FindMessages, now: Instant) -> None:
-        """Answer when there is something to find, or its time is over."""
+        """Respond with the matching messages, waiting up to `wait_s` seconds if there is none yet."""
         found = self._find(request)
         if found.messages or not self._held.hold(request_id, request, request.wait_s, now):
             self._answer(request_id, found)
 
     @hears(FindingDue)
     def finding_due(self, timer: FindingDue, late_s: float, now: Instant) -> None:
-        """A request was held for long enough."""
+        """Respond to a long poll that has timed out."""
         request = self._held.release(timer.request)
         if request is not None:
             self._answer(timer.request, self._find(request))
 
     @hears(MarkRead)
     def mark_read(self, request_id: int, request: MarkRead, now: Instant) -> None:
-        """They are read on this computer at once; the others of this member and the authors are told."""
+        """Mark messages as read locally, and write read receipts for the senders and this member's other
+        nodes.
+        """
         news = self._mark(request.messages)
         read = MarkedRead(len(news))
         step = self._config.receipt_ids_max
@@ -248,7 +276,7 @@ class Mailbox:
         try:
             self._writes.answer(request_id, TOPIC_RECEIPTS, items, lambda copies: read, now)
         except CollaError:
-            # It is read here all the same; only the author is not told.
+            # The messages are still marked as read locally. Only the receipt is lost.
             self._answer(request_id, read)
 
     def _check(self, to: tuple[MemberId, ...], text: str) -> None:
@@ -264,7 +292,7 @@ class Mailbox:
                 raise CollaError("not_found", "There is no such member.", "`colla members` lists them.")
 
     def _computers(self, to: tuple[MemberId, ...], me: MemberId) -> list[NodeId]:
-        """The computers of the recipients and of this member."""
+        """Return the nodes of the recipients and of the sender."""
         infos = self._membership.nodes()
         nodes = [info.id for info in infos if not to or info.member in to or info.member == me]
         if len(nodes) > self._config.computers_max:
@@ -291,28 +319,32 @@ class Mailbox:
     def _answer(self, request_id: int, result: MessagesFound | MarkedRead) -> None:
         self._outbox.put(Answer(request_id, result))
 
-    # What comes.
+    # Incoming records.
 
     @hears(RecordsChanged)
     def records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """These keys have other records than before."""
+        """Index new messages and receipts, and wake the long polls."""
         concerned = [change for change in changes if change.topic in (TOPIC_MESSAGES, TOPIC_RECEIPTS)]
         if concerned:
             self._take(concerned, now)
 
     @hears(SessionEnded)
     def session_ended(self, *session: Any) -> None:
-        """Frontiers may have moved without any record that is new."""
+        """Update the journal, since a session may move frontiers without adding records."""
         self._take((), session[-1])
 
     @hears(MembershipChanged)
     def membership_changed(self, now: Instant) -> None:
-        """Authors may count now that did not, and this node may have become a member's."""
+        """Update the index and the journal, since more authors may be valid and this node may have an owner
+        now.
+        """
         self._file_all()
         self._take((), now)
 
     def _take(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Records changed, or frontiers moved: file what came, answer who waits for it."""
+        """Index new messages after records or frontiers changed, and respond to long polls that now have
+        results.
+        """
         taken = self.journal.take(changes)
         self._drop(taken.gone)
         self._take_receipts(changes)
@@ -326,7 +358,7 @@ class Mailbox:
                     self._answer(request_id, found)
 
     def _file_all(self) -> None:
-        """This node may belong to a member only now."""
+        """Rebuild the inbox and the sent list if this node's owner has changed, as after joining."""
         me = self._membership.owner_of(self._setting.me)
         if me != self._me:
             self._me = me
@@ -340,7 +372,10 @@ class Mailbox:
         )
 
     def _file_letter(self, place: int, record: Record) -> _Entry | None:
-        """Put a letter where it belongs; None when nobody else wrote it to this member, or it was there before."""
+        """Add an envelope to the inbox or the sent list.
+
+        Return its entry only if it is new and from another member.
+        """
         letter = _letter_of(record)
         if letter is None or self._me is None:
             return None
@@ -349,7 +384,7 @@ class Mailbox:
         to_me = self._me in letter.to or (not letter.to and not by_me)
         before = self._places.get(letter.message)
         if before is not None:
-            # A message to many has several letters, of which at most one is for this computer.
+            # A message may have several envelopes, of which at most one has this node's key.
             known = self._inbox.get(before) or self._sent.get(before)
             if known is None or known.ours or not entry.ours:
                 return None
@@ -368,7 +403,7 @@ class Mailbox:
         self._sent.pop(place, None)
 
     def _drop(self, records: Sequence[Record]) -> None:
-        """These letters are kept no more."""
+        """Remove the messages whose records are no longer retained."""
         for record in records:
             letter = _letter_of(record)
             place = None if letter is None else self._places.get(letter.message)
@@ -385,7 +420,7 @@ class Mailbox:
     # Receipts.
 
     def _take_receipts(self, changes: Sequence[RecordChange]) -> None:
-        """Another computer of this member may have received or read something."""
+        """Apply the delivery and read receipts that this member's nodes wrote."""
         for change in changes:
             if change.topic != TOPIC_RECEIPTS or change.key.kind not in (KIND_READ, KIND_DELIVERED):
                 continue
@@ -398,7 +433,7 @@ class Mailbox:
                         self._owed.pop(message, None)
 
     def _mark(self, messages: Iterable[bytes]) -> list[bytes]:
-        """These messages are read; returns those that are in the inbox and were not read before."""
+        """Mark messages as read, and return those that are in the inbox and were unread."""
         news = []
         for message in dict.fromkeys(messages):
             if self._places.get(message) in self._inbox and message not in self._read:
@@ -409,7 +444,9 @@ class Mailbox:
         return news
 
     def _owe(self, entries: Sequence[_Entry], now: Instant) -> None:
-        """Note that these messages came, unless this member said so before, or cannot read them here."""
+        """Queue delivery receipts for the messages that this node can decrypt and this member has not
+        confirmed.
+        """
         mine = [
             entry
             for entry in entries
@@ -423,7 +460,7 @@ class Mailbox:
             self._set_alarm(now)
 
     def _said_by_me(self) -> dict[bytes, None]:
-        """What receipts of this member, of any computer, confirm already."""
+        """Return the messages for which any node of this member has written a receipt."""
         return {
             message: None
             for message, times in self.receipts().items()
@@ -437,7 +474,7 @@ class Mailbox:
             self._outbox.wake_in(wait_s, ReceiptsDue(), now)
 
     def _rank(self) -> int:
-        """This computer's place among the present ones of its member."""
+        """Return this node's rendezvous rank among its member's online nodes."""
         me, owner_of = self._setting.me, self._membership.owner_of
         owner = owner_of(me)
         if owner is None:
@@ -448,7 +485,7 @@ class Mailbox:
 
     @hears(ReceiptsDue)
     def receipts_due(self, timer: ReceiptsDue, late_s: float, now: Instant) -> None:
-        """Say which messages came."""
+        """Write one batch of pending delivery receipts, and schedule another if any remain."""
         self._alarm_set = False
         if not self._book.writable(TOPIC_RECEIPTS):
             self._set_alarm(now)
@@ -460,7 +497,7 @@ class Mailbox:
             try:
                 self._writes.submit(TOPIC_RECEIPTS, [self._receipt(KIND_DELIVERED, messages)], now)
             except CollaError:
-                # Too much is on its way to the disk: again in a moment.
+                # The write was rejected, usually because too many are pending. Retry shortly.
                 self._owed.update(dict.fromkeys(messages))
         if self._owed:
             self._set_alarm(now)
@@ -477,7 +514,7 @@ class Mailbox:
         return author_of(self._membership, record)
 
     def _confirmed(self, record: Record) -> tuple[bytes, ...]:
-        """The messages that a receipt is about."""
+        """Return the ids of the messages that a receipt confirms."""
         return self._book.quarantine.read(
             "the receipt", record.digest, lambda: decode_receipt(record.body).messages, ()
         )
@@ -506,21 +543,21 @@ class Mailbox:
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """One message of an index: its letter's record, and whether that has a key for this computer."""
+    """An indexed message: its envelope's record, and whether that has a key for this node."""
 
     message: bytes
     record: Record
     ours: bool
 
 
-# Letters and receipts as records. Part of the storage and wire format.
+# Envelopes and receipts as records. Part of the storage and wire format.
 
 
 MessageId: TypeAlias = Annotated[bytes, RANDOM_ID]
 
 
 class Letter(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `letter`. `to` is empty for a message to all members. `sealed` is a `Content`."""
+    """The record body of an encrypted `MessageContent` with wrapped keys. Empty `to` means all members."""
 
     message: MessageId
     to: tuple[Annotated[MemberId, KEY], ...]
@@ -529,14 +566,14 @@ class Letter(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True):
-    """What only the recipients can read. `reply_to` names the message that this one answers, or is empty."""
+    """The plaintext of a message. `reply_to` is the id of the message that it answers, or empty."""
 
     text: str
     reply_to: Annotated[bytes, Meta(max_length=RANDOM_ID_BYTES)] = b""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True):
-    """The body of `delivered` and `read`: these messages came to the author's member, or were read there."""
+    """The body of a `delivered` or `read` record: the author's member received or read these messages."""
 
     messages: tuple[MessageId, ...]
 
@@ -562,7 +599,10 @@ def seal_message(
     keys_per_letter_max: int,
     rng: Random,
 ) -> list[tuple[Key, bytes]]:
-    """The letters of a message as items to write: one for every `keys_per_letter_max` of the recipients' nodes."""
+    """Encrypt a message for `nodes`, and return the (key, body) items of its envelope records.
+
+    Each envelope has the wrapped keys of at most `keys_per_envelope_max` nodes.
+    """
     content_key = rng.randbytes(CONTENT_KEY_BYTES)
     sealed = ContentCipher(content_key).seal(0, True, encode_body(content))
     info = _info(group, message, author)
@@ -575,19 +615,19 @@ def seal_message(
 
 
 def letter_key(message: bytes, part: int) -> Key:
-    """The key of one letter of a message."""
+    """Return the record key of envelope number `part` of a message."""
     return Key(KIND_LETTER, digest(message + part.to_bytes(4))[:RANDOM_ID_BYTES])
 
 
 def is_for(letter: Letter, node: NodeId) -> bool:
-    """Whether the letter has a key for this computer."""
+    """Return whether the envelope has a wrapped key for `node`."""
     return any(key.node == node for key in letter.keys)
 
 
 def open_letter(
     group: GroupId, author: NodeId, letter: Letter, node: NodeId, key: DecryptionKey
 ) -> Content | None:
-    """What the letter says; None when it is not for this computer, or whoever wrote it did not seal it well."""
+    """Decrypt a message with this node's key. Return None if it has no key for `node` or fails to decrypt."""
     for wrapped in letter.keys:
         if wrapped.node != node:
             continue
@@ -604,7 +644,7 @@ def _info(group: GroupId, message: bytes, author: NodeId) -> bytes:
 
 
 def register_messages(book: RecordBook, config: MessagingConfig, quotas: QuotaConfig) -> None:
-    """Let the book hold messages and receipts, the newest of each log."""
+    """Register the streams of messages and receipts, with their retention limits, in the record set."""
     letters = Retention(config.letters_kept, config.letters_bytes)
     receipts = Retention(config.receipts_kept, config.receipts_bytes)
     book.register(TOPIC_MESSAGES, check_message, retention=letters)
@@ -613,12 +653,12 @@ def register_messages(book: RecordBook, config: MessagingConfig, quotas: QuotaCo
 
 
 def check_message(record: Record) -> None:
-    """Raise `ValueError` when a letter breaks the rules. Bodies of other kinds are kept and forwarded, whatever they hold."""
+    """Raise `ValueError` if a message's envelope is malformed. Records of other kinds pass."""
     if record.key.kind == KIND_LETTER:
         decode_letter(record.body)
 
 
 def check_receipt(record: Record) -> None:
-    """Raise `ValueError` when a receipt breaks the rules."""
+    """Raise `ValueError` if a receipt is malformed. Records of other kinds pass."""
     if record.key.kind in (KIND_DELIVERED, KIND_READ):
         decode_receipt(record.body)

@@ -1,1 +1,1 @@
-"""See `main`: what runs beside one program, inside its sandbox."""
+"""The shim: the parent process of a workload, which runs inside its sandbox. See `main`."""

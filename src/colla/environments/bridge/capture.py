@@ -1,11 +1,14 @@
-"""Turns what running programs write into batches of changes. Standard library only.
+"""Change capture: turns a running workload's file writes into batches of changes.
 
-Invariant: at each `Cut` the node has what `kill -9` of all programs would have left at one moment, but that a followed database has
-its WAL laid over it. Between cuts anything may be sent, also torn: the ledger says what the node has, and whatever was touched after
-it was read is read again.
+Invariant: at each `ConsistencyPoint`, the node holds the state that `kill -9` of the whole workload would
+have left at a single instant, except that the WAL of each tailed SQLite database is already applied. Between
+consistency points the engine may send torn data. The ledger records what the node has, and a file that is
+modified after it was read is read again.
 
-Commits of followed databases need no pause. For anything else: send ahead while the programs run; hold them still; put aside the
-little that was touched since, and note how far each database is; let them go on; send that. Nothing is hashed or sent in a pause.
+Commits of tailed databases need no freeze. Other files are handled like pre-copy live migration: send changes
+while the workload runs, freeze it, stage the few files that changed since and note each database's WAL
+position, thaw it, and send the staged data. Nothing is hashed or sent during a freeze. This module uses only
+the standard library.
 """
 
 from __future__ import annotations
@@ -60,26 +63,26 @@ from .tree import (
 from .wal import LONG_FRAMES, VERSIONS, WAL, Database, Head, Lost, page_bytes
 
 TEND_S, TEND_LONG_S = 0.05, 0.01
-"""How often databases are seen to while they are written, and while a WAL is about to start anew."""
+"""The interval between polls of databases that are being written, and when a WAL is about to restart."""
 PASSES_MAX: Final = 4
 SHORT_PASS_S: Final = 0.1
-"""Sending ahead is repeated only after a pass that took longer: much may have been written meanwhile."""
+"""A pre-copy pass is repeated only if it took longer than this, since much may have changed meanwhile."""
 TOUCHED_MAX: Final = 100_000
 DATABASES_MAX: Final = 128
-"""Further ones go by cuts."""
+"""The most databases to tail. Further databases are captured like ordinary files."""
 OPENED_LATELY_S: Final = 2.0
-"""/proc is asked until it has once shown nothing so long after a file was last opened."""
+"""The engine reads /proc until it finds no writable open file this long after the last open event."""
 LARGE_BYTES: Final = 4 << 20
-"""A mapped file of this size is synced, if that spares reading it while nobody writes."""
+"""A memory-mapped file of at least this size is synced if that avoids rereading it while it is idle."""
 ASIDE_STEP_BYTES, ASIDE_KEPT_BYTES = 8 << 20, 64 << 20
 GIVEN_UP_MAX, IN_VAIN_MAX = 5, 100
-"""Pauses in a row, until those who wait are told: that were too long, and that ended in no cut for whatever reason."""
+"""How many consecutive freezes may time out, and may fail for any reason, before barriers fail."""
 ZEROS: Final = bytes(BLOCK_BYTES)
 
 
 @dataclasses.dataclass
 class Pause:
-    """What is gathered while the programs stand still."""
+    """The deadline of one freeze, and the work that is deferred until the workload is thawed."""
 
     until: float
     later: list[Callable[[], None]] = dataclasses.field(default_factory=list)
@@ -87,7 +90,10 @@ class Pause:
 
 
 class Capture:
-    """For one connection of the node. Everything raises `OSError` when the disk fails, and what `send` raises."""
+    """Captures the changes of a volume for one connection to the node.
+
+    All methods raise `OSError` on disk errors, and propagate what `send` raises.
+    """
 
     def __init__(
         self,
@@ -98,7 +104,9 @@ class Capture:
         send: Callable[[Message], None],
         ask: Callable[[str], str],
     ) -> None:
-        """`ask` asks the escort."""
+        """Create an engine. `call_supervisor` sends a command to the capture supervisor and returns its
+        reply.
+        """
         self._tree, self._scope, self._ledger, self._bytes_max = tree, scope, ledger, bytes_max
         self._send, self._ask = send, ask
         self.watch = Watch()
@@ -110,83 +118,89 @@ class Capture:
         self._aside = tempfile.TemporaryFile(dir=tree.root)  # noqa: SIM115
         self._pause: Pause | None = None
         self._begun = True
-        """Whether a batch waits for its cut."""
+        """Whether a batch has started and still needs its consistency point."""
         self._needs_pause = False
         self._tended_at = self.stirred_at = time.monotonic()
         self.pause_s = self.paused_at = 0.0
-        """Of the last pause."""
+        """The duration and the monotonic end time of the last freeze, in seconds."""
         self._given_up = self._in_vain = 0
         self._largest = Entry(b"", FILE)
-        """Of the files that were put aside in it."""
+        """The largest file that was staged during the last freeze."""
         self._too_much: set[bytes] = set()
         self._unreadable: set[bytes] = set()
         self._beside = b""
-        """A file that was written beside what is kept of the program's folder."""
+        """A file that the workload wrote in its application directory but outside the volume."""
         self._not_followed: dict[bytes, str] = {}
 
     def close(self) -> None:
+        """Close all tailed databases, the inotify watcher and the staging file."""
         for database in self.databases.values():
             database.close()
         self.watch.close()
         self._aside.close()
 
-    # --- for people --------------------------------------------------------------------------------------
+    # --- status reporting ---
 
     @property
     def problem(self) -> str:
-        """Why no cut can be expected."""
+        """A user-facing message that says why no consistency point can be reached, or "" if one can."""
         if self._too_much:
             return (
-                f"It holds more than it may keep ({self._bytes_max:,} bytes in {ENTRIES_MAX:,} files), so that nothing new is saved."
-                " Raise `size` in [volume], or name what is not worth keeping in `exclude`."
+                f"The volume exceeds its limit ({self._bytes_max:,} bytes or {ENTRIES_MAX:,} files), so new writes are not saved. Raise `size` in [volume], or list unneeded files in `exclude`."
             )
         if self._given_up >= GIVEN_UP_MAX or self._in_vain >= IN_VAIN_MAX:
-            most = f", most of all {shown(self._largest.path)}" if self._largest.size else ""
+            most = f" (the largest is {shown(self._largest.path)})" if self._largest.size else ""
             return (
-                f"What it writes without a rest cannot be copied in a pause of {FREEZE_S_MAX:g} s{most}, so that nothing new is saved."
-                " Name that in `exclude` of [volume] if it is not worth keeping, or run it on a faster computer."
+                f"The files that the service writes continuously cannot be copied within a {FREEZE_S_MAX:g} s freeze{most}, so new writes are not saved. List them in `exclude` in [volume] if they are not needed, or run the service on a faster node."
             )
         return ""
 
     @property
     def condition(self) -> Condition:
+        """The capture mode, the reason for it, and any error, for display to users."""
         others = [
             f"{shown(path)} {why}"
             for path, why in self._not_followed.items()
             if path in self._ledger.known and path not in self.databases
         ]
-        reasons = [f"{shown(path)} is followed commit by commit" for path in self.databases][:3] + others[:3]
+        reasons = [f"{shown(path)} is captured commit by commit" for path in self.databases][:3] + others[:3]
         if self.watch.blind:
-            reasons.append("each cut looks at all files, since this computer's fs.inotify limits are too low")
+            reasons.append("every batch scans all files because this node's fs.inotify limits are too low")
         trouble = self.problem
         if self._unreadable and not trouble:
-            trouble = f"{shown(min(self._unreadable))} is not saved: let the program make it readable, or its path shorter."
+            trouble = f"{shown(min(self._unreadable))} is not saved because it is unreadable or its path is too long. Make the program change its permissions or shorten the path."
         if self._beside and not trouble:
-            trouble = f"It writes {shown(self._beside)}, which is not kept. If that matters, deploy it with `--volume .`"
+            trouble = f"The service writes {shown(self._beside)}, which is outside its volume. To persist it, deploy with `--volume .`"
         return Condition(
             "sqlite" if self.databases else "cuts",
-            "; ".join(reasons) or "it has written to no SQLite database",
+            "; ".join(reasons) or "the service has not written to a SQLite database",
             trouble,
         )
 
     def _explain(self, path: bytes, header: bytes) -> None:
-        """A database has changed, and was not followed."""
-        why = "is not kept open by its program, or is locked for that alone"
+        """Record why a SQLite database that changed is not being tailed."""
+        why = "is not held open by the program, or is locked exclusively"
         if page_bytes(header) < PAGE_BYTES:
-            why = "has pages below 4 KiB"
+            why = "has a page size below 4 KiB"
         elif header[VERSIONS] != WAL:
-            why = "has a rollback journal: its program asks for that, or has not been started again since it first wrote to it"
+            why = "uses a rollback journal: the program requests one, or has not restarted since its first write"
             if path in self._journalled:
                 self._journalled.remove(path)
                 note_journal(self._tree, path)
         if len(self._not_followed) < DATABASES_MAX:
             self._not_followed[path] = why
 
-    # --- cuts --------------------------------------------------------------------------------------------
+    # --- consistency points ---
 
     def cut(self, pause_from: float = 0.0, *, alone: bool = False) -> bool:
-        """Send all that is written by now; whether that has ended in a cut, or there was nothing. No pause begins before `pause_from`
-        (monotonic), and none if the programs have ended (`alone`)."""
+        """Send everything written so far, and try to end the batch with a consistency point.
+
+        Args:
+            pause_from: The earliest `time.monotonic()` at which the workload may be frozen.
+            workload_exited: Whether all processes have exited, so that no freeze is needed.
+        Returns:
+            True if a consistency point was reached or nothing had changed.
+        """
         self._notice_silent()
         for number in range(PASSES_MAX):
             began, touched = time.monotonic(), set(self._touched)
@@ -197,7 +211,7 @@ class Capture:
                 if alone or not self._begun or not (self._needs_pause or unseen):
                     return self._end_batch(0.0)
                 break
-            # Files that were touched again will be so after another pass too.
+            # Files that were modified again during this pass would also be modified during another one.
             worth_it = time.monotonic() - began > SHORT_PASS_S and not self._touched.keys() <= touched
             if not (alone or worth_it or (self._too_much and not number)):
                 break
@@ -239,7 +253,7 @@ class Capture:
 
     def _end_batch(self, pause_s: float) -> bool:
         if self._tree.is_deleted():
-            raise FileNotFoundError("its folder is gone")
+            raise FileNotFoundError("the volume directory was deleted")
         if self._begun:
             self._send(Cut(round(pause_s * 1e6)))
         self._begun = self._needs_pause = False
@@ -253,7 +267,7 @@ class Capture:
         else:
             self._pause.later.append(partial(self._send, change))
 
-    # --- what was touched --------------------------------------------------------------------------------
+    # --- dirty paths ---
 
     def _touch(self, path: bytes, much: int) -> None:
         if len(self._touched) >= TOUCHED_MAX:
@@ -277,7 +291,7 @@ class Capture:
                 )
 
     def _notice_silent(self) -> None:
-        """Also what inotify does not tell."""
+        """Drain inotify, and also mark files that may have changed without an event (mmap, direct I/O)."""
         self._notice()
         if self.watch.blind:
             self._touch(b"", DOUBTED)
@@ -290,10 +304,10 @@ class Capture:
         for inode, much in (*before.items(), *self._open.items()):
             for path in self._ledger.names.get(inode, ()):
                 self._touch(path, DOUBTED if much == MAPPED and self._ledger.known[path].synced else much)
-        self._notice()  # What was closed meanwhile.
+        self._notice()  # Catch files that were closed in the meantime.
 
     def _pass(self) -> None:
-        """Look at all that was touched, folders before what they hold."""
+        """Process all dirty paths, directories before their contents."""
         due, self._touched = dict.fromkeys(self._too_much, WRITTEN) | self._touched, {}
         self._too_much = set()
         order, seen = sorted(due), set()
@@ -305,7 +319,7 @@ class Capture:
                 self._touch(path, much)
                 continue
             for other, more in self._look_at(path, much):
-                # Another name of the same file may have been looked at before this write, or less closely.
+                # A hard link to the same file may have been checked before this write, or less thoroughly.
                 if other in seen and lately:
                     self._touch(other, more)
                 elif other not in due or (other in seen and more > due[other]):
@@ -315,13 +329,13 @@ class Capture:
             self._tend_if_due()
 
     def _look_at(self, path: bytes, much: int) -> list[tuple[bytes, int]]:
-        """Make the node's equal to what is there. Returns what has to be looked at in turn."""
+        """Send the changes that bring `path` up to date on the node, and return further paths to check."""
         if path in self._unreadable:
             self._unreadable.remove(path)
             much = WRITTEN
         if not path:
             return self._look_into(path)
-        # What lies in a folder that the node does not have yet is seen with that.
+        # If the node does not have the parent directory yet, this path is handled when the parent is.
         if self._ledger.kind_of(parent_of(path)) != FOLDER or database_of(path) in self.databases:
             return []
         try:
@@ -347,7 +361,7 @@ class Capture:
             raise PermissionError
         if entry is not None and entry.kind == FILE and self._is_needless(entry):
             entry = None
-        # It may have been written by this name, and have others.
+        # The file may have been written through this path and have other hard links.
         inodes = {known.stamp[0] if known and known.stamp else 0, found.st_ino if found else 0}
         others = [
             (name, much) for inode in inodes for name in self._ledger.names.get(inode, ()) if name != path
@@ -409,7 +423,7 @@ class Capture:
             self._send_file(new, file, 0, self._tend_if_due)
 
     def _put_aside(self, new: Known, file: int, pause: Pause) -> None:
-        """Into one file that is used again and again: writing over pages is many times as fast as making new ones."""
+        """Copy a file into the staging file, which is reused because overwriting beats allocating pages."""
         aside, size, done = self._aside.fileno(), new.entry.size, 0
         self._largest = max(self._largest, new.entry, key=lambda entry: entry.size)
         os.lseek(aside, pause.aside_bytes, os.SEEK_SET)
@@ -423,7 +437,7 @@ class Capture:
         pause.aside_bytes += -(-size // PAGE_BYTES) * PAGE_BYTES
 
     def _send_file(self, new: Known, file: int, start: int, meanwhile: Callable[[], None]) -> None:
-        """The blocks that the node does not have so."""
+        """Send the blocks of a file whose hashes differ from those that the node has."""
         entry, old = new.entry, self._ledger.known.get(new.entry.path)
         if not self._has_room(entry):
             return
@@ -450,7 +464,7 @@ class Capture:
     # --- databases ---------------------------------------------------------------------------------------
 
     def _is_needless(self, entry: Entry) -> bool:
-        """A database's index, which SQLite makes anew; its WAL if that is empty, or followed from now on."""
+        """Return whether `entry` is a SQLite `-shm` file, an empty WAL, or a WAL that is now being tailed."""
         path = database_of(entry.path)
         if (
             not entry.path.endswith((b"-wal", b"-shm"))
@@ -478,7 +492,7 @@ class Capture:
 
     @property
     def tend_s(self) -> float:
-        """How soon `tend` is wanted again while the programs write."""
+        """The seconds until `poll_databases` should be called again while the workload is writing."""
         return TEND_LONG_S if any(each.done >= LONG_FRAMES for each in self.databases.values()) else TEND_S
 
     def _tend_if_due(self) -> None:
@@ -486,7 +500,11 @@ class Capture:
             self.tend()
 
     def tend(self) -> bool:
-        """Send what databases have committed, and get out of their programs' way. Whether there was anything."""
+        """Send new commits of tailed databases and let their checkpoints proceed.
+
+        Returns:
+            Whether anything was sent.
+        """
         sent = False
         for database in list(self.databases.values()):
             with self._unless_lost(database):
@@ -530,7 +548,7 @@ class Capture:
             self._let_go(database)
 
     def _let_go(self, database: Database) -> None:
-        """Its files are files like any, until it can be followed again."""
+        """Stop tailing a database and treat its files as ordinary files until tailing can resume."""
         del self.databases[database.path]
         database.close()
         for end in (b"", b"-wal", b"-journal"):

@@ -1,34 +1,46 @@
-"""What a follower and its node say to each other: changes of kept files, inventories, marks. Standard library only.
+"""The protocol between a capture sidecar and its node: file changes, inventories and flush barriers.
 
-**One tree.** All that a service keeps is one tree. A path is bytes, relative, with `/` between its names; `place_of` says where a
-kept folder lies in it. Below `OWN` are the follower's own notes: kept like the rest, and of no interest to people.
+**Paths.** A volume is one file tree. A path is relative, in bytes, and separated by `/`. `to_volume_path`
+maps a persistent directory to its path in the tree. The sidecar stores its own metadata below `METADATA_DIR`,
+which is replicated like the rest.
 
-**Changes** (`Entry`, `Pages`, `Gone`) are applied in their order. A *batch* is all changes up to a `Cut`: only there is the tree a
-state that the program could have left. A batch may be of any size, stay open for a minute, name a page several times (the last
-counts) and bring pages as they are already (the follower compares by blocks): who passes it on leaves those out. What has come of
-a batch when the connection ends is thrown away.
+**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`) are applied in order. A *batch* is all changes up to a
+`ConsistencyPoint`, and only there is the tree crash-consistent. A batch may have any size, stay open for a
+minute, and write a page several times (the last write wins). It may also contain unchanged pages, because the
+sidecar compares whole blocks; the node drops those before it replicates. An incomplete batch is discarded
+when the connection ends.
 
-**A connection.** The node connects to the socket that the environment's call `follow` names; a new connection ends the one before.
+**Connections.** The node connects to the socket that the environment's `follow` call returns. A new
+connection replaces the previous one. If the workload has not started yet:
 
-    follower: Hello(laid=False), its inventory, Listed       the program has not started, and waits for this
-    node:     the changes that make it equal (`differences`), Go()       or only Go(fresh=True): there is no state yet
- or
-    follower: Hello(laid=True)                               the program runs, or has ended; node or follower began anew
-    node:     the inventory of the newest state that it has logged, Listed
+1. The sidecar sends `SidecarHello(materialized=False)` and its inventory, ending with `InventoryEnd`.
+2. The node sends the changes from `diff_inventories` and `StartWorkload()`, or only
+   `StartWorkload(fresh=True)` if the volume has no state yet.
 
-    then, follower: batches against that state (after `fresh`: against an empty tree), `Condition` whenever that changes
-          node: Mark(n) at any time        follower: Marked(n)
-          follower, when the program has ended: a last batch, Ended
+If the workload has already started, because the node or the sidecar restarted:
 
-A node that has made the root anew may have put files into its folder `READY`, each under its `ready_name`. Among the changes before
-`Go`, `Hashes` after an `Entry` say that this file is there and has these hashes: it is renamed, neither copied nor read.
+1. The sidecar sends `SidecarHello(materialized=True)`.
+2. The node sends the inventory of the newest state that it has logged.
 
-The first batch of a connection comes unasked, also if it is empty. The node reads on while it stops the program: the replica ends
-only after `Ended` (for a node that is not connected the follower waits `LINGER_S`). When a connection ends without `Ended`, the node
-connects again as long as the replica lives, and repeats its mark. A node that reads slowly slows the follower, never the program.
+The sidecar then sends batches relative to that state (an empty tree after `fresh`), and a `CaptureStatus`
+whenever the status changes. The first batch is sent unprompted, even if it is empty. The node may send
+`FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
+the sidecar sends a final batch and `WorkloadExited`.
 
-The follower runs with the program's rights: what it says is hostile input. `decode` checks each message by itself (lengths, no `..`);
-whether it fits the tree (the parent is a folder and no link, pages lie within the file, the sum of sizes) is for who applies it.
+A node that has recreated the root may place files in `READY_DIR`, each under its `ready_file_name`. Before
+`StartWorkload`, `BlockHashes` after a `FileEntry` mean that such a file exists and has these hashes. The
+sidecar renames it into place without copying or reading it.
+
+The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
+sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
+node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
+never the workload.
+
+**Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
+each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
+parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
+
+This module uses only the standard library.
 """
 
 from __future__ import annotations
@@ -41,34 +53,37 @@ from typing import Final
 
 PAGE_BYTES: Final = 4096
 BLOCK_BYTES: Final = 16 * PAGE_BYTES
-"""Files are compared by one hash for each block; the last block is as short as the file leaves it."""
+"""Files are compared with one hash per block. The last block of a file may be shorter."""
 HASH_BYTES: Final = 16
 DATA_BYTES_MAX: Final = 1 << 20
-"""Of one `Pages` or `Hashes`."""
+"""The largest payload of one `PageWrite` or `BlockHashes` message."""
 PATH_BYTES_MAX: Final = 2048
 NAME_BYTES_MAX: Final = 255
 TEXT_BYTES_MAX: Final = 4095
-"""Of a link's target, and of words for people."""
+"""The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
 FILE_BYTES_MAX: Final = 1 << 44
 ENTRIES_MAX: Final = 500_000
-"""Of one tree."""
+"""The maximum number of files, directories and symlinks in one volume."""
 LISTED_BYTES_MAX: Final = 256 << 20
-"""Names and hashes of one inventory."""
+"""The maximum total size of the paths and hashes in one inventory."""
 LINGER_S: Final = 2.0
 FILE, FOLDER, LINK = 0, 1, 2
-"""Kinds. Sockets, pipes and devices are not kept; each name of a file with several is a file of its own."""
+"""The kinds of entries. Sockets, pipes and devices are not captured; hard links become separate files."""
 OWN: Final = b".colla"
 READY: Final = b".colla-ready"
 APP, HOME = "app", "home"
 
 
 class Malformed(ValueError):
-    """The other side said what it must not."""
+    """The peer sent a message that violates the capture protocol."""
 
 
 def place_of(folder: str) -> str:
-    """Where a kept folder lies in the tree: `/var/db` at `var/db`; `.` at `app`, `media` at `app/media`; `~/.x` at `home/.x`."""
+    """Return the path of a persistent directory within the volume's file tree.
+
+    For example, `/var/db` maps to `var/db`, `.` to `app`, `media` to `app/media`, and `~/.x` to `home/.x`.
+    """
     names = [name for name in folder.split("/") if name not in ("", ".")]
     if folder.startswith("/"):
         return "/".join(names)
@@ -76,7 +91,7 @@ def place_of(folder: str) -> str:
 
 
 def ready_name(path: bytes) -> str:
-    """What a file is called in `READY`."""
+    """Return the name under which the file at `path` is staged in `READY_DIR`: its path's SHA-256."""
     return hashlib.sha256(path).hexdigest()
 
 
@@ -85,26 +100,33 @@ def ready_name(path: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """This is at `path` now; its parent is a folder already. Something of another kind goes first, with all below it. A file that was
-    there keeps its content, cut off or filled with zeros to `size`; a new one is all zeros."""
+    """A change that creates or updates the file, directory or symlink at `path`.
+
+    The parent directory must already exist. An existing entry of another kind is removed first, with
+    everything below it. An existing file keeps its content, truncated or zero-extended to `size`. A new file
+    is filled with zeros.
+    """
 
     path: bytes
     kind: int
     mode: int = 0o644
     uid: int = 0
-    """As numbered in a container; 0 for programs that have only one user. So is `gid`."""
+    """The owner's user ID inside the container, or 0 for single-user workloads. `gid` is analogous."""
     gid: int = 0
     mtime_ns: int = 0
-    """Of files only, as is `size`. Pages that follow do not change it."""
+    """The modification time. It and `size` apply to files only, and later page writes do not change it."""
     size: int = 0
     target: bytes = b""
-    """Of a link: any bytes, never to be followed."""
+    """The target of a symlink. It may be any bytes and must never be followed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pages:
-    """Content of a file from page `first` (counted from 0) on: whole pages, but that the file's last is as short as its size leaves it.
-    Never beyond the size; the file's `Entry` came before in the same batch."""
+    """A change that writes `data` to a file, starting at the zero-based page `first_page`.
+
+    `data` consists of whole pages, except that the file's last page may be shorter. It never extends beyond
+    the file's size. The file's `FileEntry` comes earlier in the same batch.
+    """
 
     path: bytes
     first: int
@@ -113,35 +135,35 @@ class Pages:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """Nothing is at `path` any more, nor below it. No fault if nothing was."""
+    """A change that removes `path` and everything below it. The path does not have to exist."""
 
     path: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The end of a batch."""
+    """Ends a batch. With all changes up to here applied, the file tree is crash-consistent."""
 
     pause_us: int = 0
-    """How long the program stood still for it."""
+    """How long the workload was frozen for this batch, in microseconds."""
 
 
 Change = Entry | Pages | Gone
 
 
-# -- the rest of the talk -------------------------------------------------------------------------------------
+# -- control messages --
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The follower's first word."""
+    """The sidecar's first message, which says whether the volume is already materialized on disk."""
 
     laid: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Hashes:
-    """In an inventory, after a file's `Entry`: the hashes of its next blocks."""
+    """The concatenated hashes of a file's next blocks. It follows the file's `FileEntry` in an inventory."""
 
     path: bytes
     data: bytes
@@ -149,27 +171,34 @@ class Hashes:
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """The end of an inventory."""
+    """Marks the end of an inventory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Go:
-    """The program may start. `fresh`: whatever the folders hold is thrown away, and they begin as artifact or image has them."""
+    """Tells the sidecar that the workload may start.
+
+    If `fresh` is set, the sidecar discards the directories' contents and initializes them from the artifact
+    or image.
+    """
 
     fresh: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Asks for all that the program has written by now. Numbers grow within a connection."""
+    """Asks the sidecar to send everything written so far. Numbers increase within a connection."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Marked:
-    """All that was written when this mark came, and each before it, is in the batches that have ended. Not so if there is a `problem`
-    (for people: more than may be kept, say): who waits for these marks fails with it."""
+    """Confirms that all writes before this barrier, and before earlier ones, are in completed batches.
+
+    If `error` is set (for example, the volume is over its size limit), the writes were not captured, and
+    callers that wait for these barriers fail with that message.
+    """
 
     number: int
     problem: str = ""
@@ -177,30 +206,30 @@ class Marked:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """For people: how the data are captured. May come in the middle of a batch."""
+    """Tells users how the volume is being captured. It may arrive in the middle of a batch."""
 
     how: str
-    """`sqlite`: commit by commit, without a pause; else `cuts`."""
+    """`sqlite` for capture commit by commit without freezing, or `cuts` for capture with short freezes."""
     why: str = ""
     trouble: str = ""
-    """What the owner has to be told, with what to do; empty when all is well."""
+    """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The program has ended, and the batch before this was the last. Answers every mark."""
+    """Reports that the workload exited and the previous batch was the last. Acknowledges all barriers."""
 
 
 Message = Change | Cut | Hello | Hashes | Listed | Go | Mark | Marked | Condition | Ended
 
-# -- as bytes: a length, the number of the kind, its numbers and the lengths of its texts, then these ----------
+# -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[Message], str]] = {
     Entry: "yBHIIqQy", Pages: "yQy", Gone: "y", Cut: "Q", Hello: "?", Hashes: "yy", Listed: "", Go: "?", Mark: "Q",
     Marked: "Qt", Condition: "ttt", Ended: "",
 }  # fmt: skip
-"""Letters of `struct`; y for bytes, t for text. New kinds go last."""
+"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)
 _HEADS: Final = {
     kind: struct.Struct("<B" + letters.replace("y", "I").replace("t", "I"))
@@ -209,7 +238,7 @@ _HEADS: Final = {
 
 
 def encode(message: Message) -> bytes:
-    """One frame, its `LENGTH` included."""
+    """Serialize a message as one frame, including its length prefix."""
     kind = type(message)
     numbers, tails = [_KINDS.index(kind)], []
     for name, letter in zip(kind.__match_args__, _FIELDS[kind], strict=True):
@@ -223,22 +252,26 @@ def encode(message: Message) -> bytes:
 
 
 def decode(body: bytes) -> Message:
-    """The message in a frame without its `LENGTH`. Raises `Malformed`."""
+    """Parse and validate the body of one frame, without its length prefix.
+
+    Raises:
+        MalformedMessageError: The message is unknown, too long or invalid.
+    """
     try:
         kind = _KINDS[body[0]]
         values = list(_HEADS[kind].unpack_from(body)[1:])
     except (IndexError, struct.error):
-        raise Malformed("a message of no known kind") from None
+        raise Malformed("unknown or truncated capture message") from None
     at = _HEADS[kind].size
     for index, letter in enumerate(_FIELDS[kind]):
         if letter in "yt":
             if values[index] > (TEXT_BYTES_MAX if letter == "t" else DATA_BYTES_MAX):
-                raise Malformed("a message that is too long")
+                raise Malformed("capture message is too long")
             tail, at = body[at : at + values[index]], at + values[index]
             values[index] = _printable(tail) if letter == "t" else tail
     message = kind(*values)
     if at != len(body) or not _is_sound(message):
-        raise Malformed(f"a malformed {kind.__name__}")
+        raise Malformed(f"malformed {kind.__name__} message")
     return message
 
 
@@ -247,7 +280,7 @@ def _printable(text: bytes) -> str:
 
 
 def is_path(path: bytes) -> bool:
-    """Whether it names something in a tree."""
+    """Return whether `path` is relative, within the length limits, and free of `.`, `..` and NUL."""
     if len(path) > PATH_BYTES_MAX or b"\0" in path:
         return False
     return all(name not in (b"", b".", b"..") and len(name) <= NAME_BYTES_MAX for name in path.split(b"/"))
@@ -271,19 +304,23 @@ def _is_sound(message: Message) -> bool:
 
 
 class Frames:
-    """Makes messages of bytes as they come."""
+    """Incrementally decodes a byte stream into capture messages."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
 
     def feed(self, data: bytes) -> list[Message]:
-        """Those that are complete now. Raises `Malformed`."""
+        """Buffer `data` and return the messages that are now complete.
+
+        Raises:
+            MalformedMessageError: A frame is too long or invalid.
+        """
         self._rest += data
         messages = []
         while len(self._rest) >= LENGTH.size:
             end = LENGTH.size + LENGTH.unpack_from(self._rest)[0]
             if end > FRAME_BYTES_MAX:
-                raise Malformed("a frame that is too long")
+                raise Malformed("capture frame is too long")
             if end > len(self._rest):
                 break
             messages.append(decode(bytes(self._rest[LENGTH.size : end])))
@@ -295,27 +332,33 @@ class Frames:
 
 
 def hash_of(block: bytes | memoryview) -> bytes:
-    """Of one block. It is made of those of its pages, so that a seat, which has these, compares without reading."""
+    """Return a block's hash, which is computed from the hashes of its pages.
+
+    A volume replica stores page hashes, so it can compare blocks without reading them.
+    """
     return joined_hash([page_hash(block[at : at + PAGE_BYTES]) for at in range(0, len(block), PAGE_BYTES)])
 
 
 def page_hash(page: bytes | memoryview) -> bytes:
-    """Of one page; a short one is filled with zeros."""
+    """Return the truncated SHA-256 of one page. A short page is padded with zeros."""
     return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
 
 
 def joined_hash(page_hashes: list[bytes]) -> bytes:
-    """Of the block whose pages have these."""
+    """Return the hash of the block whose pages have these hashes."""
     return hashlib.sha256(b"".join(page_hashes)).digest()[:HASH_BYTES]
 
 
 def blocks_in(size: int) -> int:
-    """How many blocks a file of so many bytes has."""
+    """Return the number of blocks in a file of `size` bytes."""
     return -(-size // BLOCK_BYTES)
 
 
 class Inventory:
-    """What a tree holds: its entries, and for each file the hashes of its blocks in a row. One that is missing differs from any."""
+    """A listing of a file tree: its entries, and each file's concatenated block hashes.
+
+    A block whose hash is missing is treated as different from every other block.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[bytes, Entry] = {}
@@ -324,7 +367,7 @@ class Inventory:
         self._taken_bytes = 0
 
     def messages(self) -> Iterator[Message]:
-        """As it is told, `Listed` included."""
+        """Yield the messages that transmit this inventory, ending with `InventoryEnd`."""
         for path in sorted(self.entries):
             yield self.entries[path]
             hashes = self.hashes.get(path, b"")
@@ -333,7 +376,11 @@ class Inventory:
         yield Listed()
 
     def take(self, message: Message) -> bool:
-        """Hear the next message of one that is told; whether that was the last. Raises `Malformed`."""
+        """Add the next message of an incoming inventory, and return whether it was the last.
+
+        Raises:
+            MalformedMessageError: The message does not belong in an inventory, or the inventory is too large.
+        """
         if isinstance(message, Entry):
             self.entries[message.path] = message
             self._taken_bytes += len(message.path) + len(message.target)
@@ -345,16 +392,20 @@ class Inventory:
                 path, hashes = self._coming.popitem()
                 self.hashes[path] = bytes(hashes)
         else:
-            raise Malformed(f"{type(message).__name__} in an inventory")
+            raise Malformed(f"unexpected {type(message).__name__} message in an inventory")
         if len(self.entries) > ENTRIES_MAX or self._taken_bytes > LISTED_BYTES_MAX:
-            raise Malformed("an inventory that is too long")
+            raise Malformed("inventory is too large")
         return isinstance(message, Listed)
 
 
 def differences(
     had: Inventory, wanted: Inventory, read: Callable[[bytes, int, int], bytes]
 ) -> Iterator[Change]:
-    """The changes that make a tree `had` into `wanted`, whose content is `read(path, offset, bytes)`."""
+    """Yield the changes that turn the file tree `current` into `target`.
+
+    Args:
+        read: Returns content of `target`, given a path, an offset and a length in bytes.
+    """
     for path in sorted(had.entries.keys() - wanted.entries.keys(), reverse=True):
         yield Gone(path)
     for path, entry in sorted(wanted.entries.items()):

@@ -1,16 +1,19 @@
-"""Starts a follower beside programs, starts it again when it dies, and holds the programs still for it. Standard library only.
+"""Supervises the capture sidecar: starts it, restarts it after a crash, and freezes the workload for it.
 
-The bridge has one for a program, the runner of containers one for all of a household:
+The shim runs one supervisor for its program, and the pod runner runs one for all containers of a pod:
 
-    escort = Escort(Kept(root=spec.kept, folders=[...], ...), listener, programs)     # the listener is on `Place.follower`
-    if escort.until_laid():     # the node has laid the state; each of the folders is a real folder below the root now
-        ...                     # start the programs, and wait until nothing of them runs
-    escort.end()                # the last batch
+    supervisor = CaptureSupervisor(SidecarConfig(root=..., ...), listener, workload)
+    if supervisor.wait_materialized():  # The volume's directories now exist below the root.
+        ...                             # Start the workload and wait until it has exited.
+    supervisor.end()                    # Wait for the final batch.
 
-Invariant: whatever becomes of the follower, nothing is held still for longer than `FREEZE_S_MAX`.
+Invariant: whatever happens to the sidecar, the workload is never frozen for longer than `FREEZE_S_MAX`.
 
-They talk in lines. The follower says `laid`, `failed WHY` or `done`, and asks `open` (which files they could write to), `freeze` and `thaw` (answered `1` if all stood
-still until then). The end of its standard input tells it that the programs have ended, if `ended` is still answered then.
+The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
+It requests `open` (the inodes that the workload has open for writing), `freeze`, and `thaw`, whose reply is
+`1` if the workload stayed frozen until then. End of file on the sidecar's standard input means that the
+workload has exited, provided that the supervisor still replies to `ended`. This module uses only the standard
+library.
 """
 
 # ruff: noqa: PTH100, PTH120
@@ -37,67 +40,82 @@ START: Final = "import sys; sys.path.append(sys.argv.pop(1)); from bridge.follow
 
 
 class Kept(TypedDict):
-    """What a follower is told. Paths of this computer are as the follower sees them."""
+    """The configuration of a capture sidecar. Host paths are given as the sidecar sees them."""
 
     root: str
-    """The folder with the tree: `ReplicaSpec.kept`."""
+    """The directory that holds the volume's file tree (`ReplicaSpec.volume_dir`)."""
     folders: list[str]
-    """What is kept, as places in the tree (`changes.place_of`)."""
+    """The persistent directories, as paths within the tree (see `protocol.to_volume_path`)."""
     ignore: list[str]
-    """`Keeps.ignore`."""
+    """The patterns of files that are not captured (`VolumeSpec.exclude`)."""
     bytes_max: int
     owners: NotRequired[bool]
-    """Whether owners of files are kept: the follower is root of the programs' user namespace then."""
+    """Whether file owners are captured. If so, the sidecar runs as root of the workload's user namespace."""
     seeds: NotRequired[dict[str, str]]
-    """For some of `folders`, a folder of this computer of which it begins as a copy if the state does not have it yet."""
+    """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
     artifact: NotRequired[str]
-    """The deployed folder, where the program runs in a copy of it, at `changes.APP` in the tree."""
+    """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
     filter: NotRequired[str]
-    """A filter of system calls, in hexadecimal digits, behind which the follower puts itself."""
+    """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
-    """Behind which the follower puts itself (`fence.fence_in`)."""
+    """The Landlock rules that the sidecar applies to itself (see `landlock.apply_landlock`)."""
 
 
 class Programs(Protocol):
-    """All that write into the kept folders. Called from the escort's thread, also before they start and after they have ended."""
+    """The processes that write to a volume, as the capture supervisor controls them.
+
+    The methods are called from the supervisor's thread, also before the workload starts and after it exits.
+    """
 
     def pids(self) -> Sequence[int]:
-        """All their processes. Asked for each answer that is held: it has to be quick."""
+        """Return the workload's process IDs. This must be fast, since every gated response waits for it."""
 
     def freeze(self, until: float) -> bool:
-        """Hold all of them still; whether nothing moves any more. Tried until then (monotonic)."""
+        """Suspend all processes, and return whether that succeeded by `deadline_s` (`time.monotonic()`)."""
 
     def thaw(self) -> None:
-        """Let them go on; called after each `freeze`, whatever that returned."""
+        """Resume the processes. This is called after every `freeze`, even one that failed."""
 
     def abandon(self, why: str) -> None:
-        """Nobody follows any more: end them, and tell people why."""
+        """Kill the workload because its writes can no longer be captured, and report `reason` to users."""
 
 
 class Escort:
-    """Of one follower, in a thread of its own."""
+    """Runs one capture sidecar from a background thread, and restarts it when it crashes."""
 
     def __init__(self, kept: Kept, listener: int, programs: Programs, before: Sequence[str] = ()) -> None:
-        """`before` stands before the follower's command and passes descriptors on: what enters a user namespace, say."""
+        """Start the supervisor's thread.
+
+        Args:
+            listener: The descriptor of the listening socket to which the node connects.
+            command_prefix: A wrapper for the sidecar's command, for example to enter a user namespace. It
+                must pass file descriptors through.
+        """
         self._kept, self._listener, self._programs, self._before = kept, listener, programs, before
         self._laid = self._over = False
         self._settled = threading.Event()
         self._ended, self._end = os.pipe()
         self._frozen_until: float | None = None
         self.pid = 0
-        """The follower's, which must be neither held still nor killed with the programs."""
+        """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
         self.problem = ""
-        """Why it has given up."""
+        """Why the supervisor gave up, or "" if it has not."""
         self._thread = threading.Thread(target=self._run, name="escort", daemon=True)
         self._thread.start()
 
     def until_laid(self, timeout_s: float | None = None) -> bool:
-        """Whether the programs may start. If not, the time is over or there is a `problem`."""
+        """Wait until the volume's files are on disk, and return whether the workload may start.
+
+        False means that the timeout expired or that `error` is set.
+        """
         self._settled.wait(timeout_s)
         return self._laid
 
     def end(self) -> None:
-        """Nothing of the programs runs any more, or they never will. Returns when the last batch is sent, or nobody takes it."""
+        """Tell the sidecar that the workload has exited or will never start, and wait for the final batch.
+
+        The sidecar is killed if it has not finished after `LAST_BATCH_S_MAX` seconds.
+        """
         os.close(self._end)
         self._thread.join(LAST_BATCH_S_MAX)
         self._over = True
@@ -110,13 +128,13 @@ class Escort:
         try:
             while not self._over and not self.problem:
                 if len(deaths) >= DEATHS_MAX:
-                    self.problem = "what follows its data dies again and again: allow it more memory"
+                    self.problem = "its capture sidecar keeps crashing; raise the service's memory limit"
                     break
                 self._one_life()
                 now = time.monotonic()
                 deaths = [at for at in deaths if now - at < DEATHS_WITHIN_S] + [now]
         except Exception as error:
-            self.problem = f"its data cannot be followed: {error}"
+            self.problem = f"change capture for its volume failed: {error}"
         if self.problem and self._laid:
             self._programs.abandon(self.problem)
         self._settled.set()
@@ -132,7 +150,8 @@ class Escort:
                 child = subprocess.Popen(command, stdin=self._ended, pass_fds=passed, start_new_session=True)
             self.pid = child.pid
             try:
-                with contextlib.suppress(ConnectionError, TimeoutError):  # It has died, or does not listen.
+                # The sidecar died or stopped reading.
+                with contextlib.suppress(ConnectionError, TimeoutError):
                     self._serve(ours)
             finally:
                 self._thaw()

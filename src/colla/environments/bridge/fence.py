@@ -1,8 +1,10 @@
-"""The fence around a program where there is no bubblewrap: Landlock, no capability, a filter of system calls.
+"""Confines a process with Landlock, dropped capabilities and seccomp where bubblewrap is unavailable.
 
-Source: landlock(7), include/uapi/linux/landlock.h; capabilities(7); seccomp(2). It holds for the program and all that it
-starts, and can only be made narrower. Weaker than the sandbox: the program shares the computer's processes, network and
-clock, and is only refused the use of them; names, sizes and times of files are not hidden by Landlock at all.
+The restrictions apply to the program and all its descendants, and can only be tightened. They are weaker than
+the bubblewrap sandbox: the program shares the host's processes, network and clock, and is only denied their
+use. Landlock does not hide the names, sizes or times of files.
+
+Source: landlock(7), include/uapi/linux/landlock.h, capabilities(7), seccomp(2).
 """
 
 from __future__ import annotations
@@ -15,8 +17,8 @@ import sys
 from typing import Any
 
 ABI_LEAST = 6
-"""The first that keeps signals and abstract sockets in (Linux 6.12); TCP came with 4. With less there is no fence."""
-CREATE, ADD_RULE, RESTRICT = 444, 445, 446  # The same on every architecture.
+"""The oldest usable Landlock ABI. Version 6 (Linux 6.12) scopes signals and abstract sockets; 4 added TCP."""
+CREATE, ADD_RULE, RESTRICT = 444, 445, 446  # These system call numbers are the same on every architecture.
 VERSION_FLAG, BENEATH, PORT = 1, 1, 2
 EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1, 2, 4, 8
 TRUNCATE, EVERYTHING = 1 << 14, (1 << 16) - 1
@@ -32,7 +34,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def landlock_abi() -> int:
-    """Which Landlock the kernel has; 0 for none."""
+    """Return the kernel's Landlock ABI version, or 0 if Landlock is unavailable."""
     if sys.platform != "linux":
         return 0
     abi: int = _libc.syscall(CREATE, None, 0, VERSION_FLAG)
@@ -40,10 +42,15 @@ def landlock_abi() -> int:
 
 
 def fence_in(fence: dict[str, Any], port: int) -> None:
-    """Fence this process in for ever. Raises `OSError`: then the program must not be started.
+    """Irreversibly confine this process with Landlock and seccomp, and drop its capabilities.
 
-    `read` and `write` are paths (those that are missing are left out), `connect` says whether the program may connect to
-    its own port, `ways` are further ports that it may connect to, `filter` is the seccomp program in hexadecimal digits.
+    Args:
+        policy: `read` and `write` list the allowed paths; missing paths are skipped. `connect` says whether
+            the program may connect to its own port, and `ways` lists other ports that it may connect to.
+            `filter` is the seccomp program in hexadecimal.
+        port: The only TCP port that the program may bind.
+    Raises:
+        OSError: A restriction could not be applied. The program must not be started.
     """
     rules = _checked(
         _libc.syscall(
@@ -65,7 +72,7 @@ def fence_in(fence: dict[str, Any], port: int) -> None:
 
 
 def filter_calls(calls: str) -> None:
-    """The filter alone, for who needs its capabilities. Raises `OSError`."""
+    """Apply only the seccomp filter, for a process that needs its capabilities. Raises `OSError`."""
     _checked(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     _filter_calls(bytes.fromhex(calls))
 
@@ -84,10 +91,10 @@ def _allow(rules: int, path: str, rights: int) -> None:
 
 
 def _drop_capabilities() -> None:
-    """Also those that a program started by root would get back with its next exec."""
+    """Drop all capabilities, including those that a root process would regain on its next exec."""
     for number in range(CAPABILITIES_MAX):
         if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
-            break  # Beyond the last one that the kernel knows, or there was none to drop.
+            break  # The kernel has no more capabilities, or this process cannot drop any.
     _checked(_libc.prctl(PR_CAP_AMBIENT, AMBIENT_CLEAR, 0, 0, 0))
     _checked(_libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24)))
 
@@ -104,5 +111,5 @@ def _filter_calls(program: bytes) -> None:
 def _checked(result: int) -> int:
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"the fence cannot be made: {os.strerror(number)}")
+        raise OSError(number, f"cannot apply the Landlock sandbox: {os.strerror(number)}")
     return result

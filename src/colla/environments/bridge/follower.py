@@ -1,7 +1,9 @@
-"""The follower: a process beside the programs of a service that keeps data, and the only one of colla that touches their files.
+"""The capture sidecar: the process that runs beside a stateful workload and captures its file changes.
 
-It speaks to the node as `changes` says and to its `escort`. First `laid_folders`, then `capture`; this module says when. It remembers
-nothing from one connection to the next, and while no node is connected it neither reads nor locks anything. Standard library only.
+It is the only colla process that touches the workload's files. It speaks `protocol` to the node and a line
+protocol to its `supervisor`. It first writes the volume to disk (`materialize`) and then captures changes
+(`engine`); this module schedules both. The sidecar keeps no state between connections, and it neither reads
+nor locks files while no node is connected. It uses only the standard library.
 """
 
 from __future__ import annotations
@@ -42,28 +44,32 @@ from .laid_folders import Laying
 from .tree import Known, Ledger, Scope, Tree, shown
 
 ENDED: Final = 0
-"""Standard input: readable once the programs have ended."""
+"""Standard input, which becomes readable when the workload has exited."""
 ASKED_PAUSES, UNASKED_PAUSES = 9, 110
-"""So many times as long as a pause the programs run before the next: when an answer waits for it, and when none does."""
+"""The time between freezes, as a multiple of the last freeze: with a pending barrier, and without one."""
 ASKED_S_MAX: Final = 3.0
 UNASKED_S_MIN, UNASKED_S_MAX = 2.0, 60.0
 BESIDE_DATABASE_S_MIN: Final = 0.25
 UNASKED_WORKS: Final = 10
-"""So many times as long as it has computed for a cut the follower rests before one for which nobody waits."""
+"""The idle time before a batch that no barrier waits for, as a multiple of the last batch's CPU time."""
 STIRRED_S, IDLE_S = 1.0, 2.0
-"""For so long after a write it looks often, since a commit shows only after its last write; else this seldom."""
+"""How long to poll quickly after a write (a commit is visible only later), and the idle poll interval."""
 STALLED_S_MAX: Final = 20.0
-"""A node that takes nothing of the last batch for so long does not get it."""
+"""The final batch is abandoned if the node reads nothing for this many seconds."""
 AFTER_FAILURE_S: Final = 1.0
 SEND_BYTES: Final = 256 << 10
 
 
 class HungUp(Exception):
-    """This connection is over."""
+    """The connection to the node was closed or replaced by a newer one."""
 
 
 class Line:
-    """One connection of the node. Everything raises `HungUp`, also when the node has come anew; what receives, `Malformed`."""
+    """The sidecar's end of one connection to the node.
+
+    Methods raise `NodeDisconnectedError` when the connection ends or the node opens a new one. Methods that
+    receive also raise `MalformedMessageError`.
+    """
 
     def __init__(self, listener: socket.socket) -> None:
         self._listener = listener
@@ -77,11 +83,13 @@ class Line:
         self._socket.close()
 
     def send(self, message: Message) -> None:
+        """Buffer a message, and flush the buffer once it holds `SEND_BYTES`."""
         self._unsent += encode(message)
         if len(self._unsent) >= SEND_BYTES:
             self.flush()
 
     def flush(self) -> None:
+        """Block until all buffered messages are written to the socket."""
         while self._unsent:
             try:
                 del self._unsent[: self._socket.send(self._unsent)]
@@ -93,7 +101,7 @@ class Line:
                 raise HungUp from None
 
     def wait(self, timeout_s: float, *files: int) -> bool:
-        """Until something is heard or one of the files is readable; False if the time was over first."""
+        """Flush, then wait until data arrives or one of `files` is readable. Return False on timeout."""
         self.flush()
         ready = select.select(
             [self._socket.fileno(), self._listener.fileno(), *files], [], [], max(0.0, timeout_s)
@@ -111,7 +119,7 @@ class Line:
         return bool(ready)
 
     def receive(self, patient: bool) -> Message:
-        """The next message. Only the `patient` wait for it once the programs have ended."""
+        """Return the next message. Unless `wait_after_exit` is set, give up when the workload exits."""
         while not self.heard:
             heard = self.wait(STALLED_S_MAX, *(() if patient else (ENDED,)))
             if not (heard and patient) and have_ended():
@@ -120,11 +128,12 @@ class Line:
 
 
 def have_ended() -> bool:
+    """Return whether the supervisor has signaled the workload's exit by closing standard input."""
     return bool(select.select([ENDED], [], [], 0)[0])
 
 
 class Follower:
-    """The process."""
+    """The main loop of the sidecar process: materializes the volume, then captures its changes."""
 
     def __init__(self, kept: Kept, laid: bool, listener: int, escort: int) -> None:
         self._kept, self._laid = kept, laid
@@ -135,7 +144,11 @@ class Follower:
         self._not_brought = ""
 
     def ask(self, words: str) -> str:
-        """What the escort answers. Without it nobody knows whether the programs run: the follower ends."""
+        """Send a command to the supervisor and return its reply.
+
+        The process exits if the supervisor is gone, because it could no longer tell whether the workload
+        runs.
+        """
         with contextlib.suppress(ConnectionError):
             self._escort.write(" ".join(words.split())[:1000].encode(errors="replace") + b"\n")
             self._escort.flush()
@@ -144,6 +157,7 @@ class Follower:
         sys.exit(1)
 
     def run(self) -> None:
+        """Serve connections from the node until the workload has exited or capture has failed for good."""
         while self._is_called():
             with contextlib.closing(Line(self._listener)) as line, contextlib.suppress(HungUp):
                 try:
@@ -152,28 +166,28 @@ class Follower:
                     break
                 except (OSError, Malformed) as error:
                     if not self._laid:
-                        self.ask(f"failed its data could not be laid out: {error}")
+                        self.ask(f"failed its volume could not be written to disk: {error}")
                         return
                     if self._tree.is_deleted():
-                        self.ask("failed its folder on this computer was deleted")
+                        self.ask("failed its volume directory on this node was deleted")
                         return
                     self._fail(
                         line,
-                        f"Its data cannot be saved: {error}. See to the disk of the computer that runs it.",
+                        f"The volume cannot be saved: {error}. Check the disk of the node that runs the service.",
                     )
                     if have_ended():
                         break
         self.ask("done")
 
     def _is_called(self) -> bool:
-        """Wait for the node; False when there is no point in that any more."""
+        """Wait for the node to connect. Return False if the workload has exited and no node is coming."""
         select.select([self._listener.fileno(), ENDED], [], [])
         if have_ended() and not self._laid:
             return False
         return bool(select.select([self._listener], [], [], LINGER_S)[0])
 
     def _fail(self, line: Line, trouble: str) -> None:
-        """The next connection compares everything anew."""
+        """Report an error to the node and back off. The next connection compares all files again."""
         line.send(Condition("cuts", trouble=trouble))
         line.flush()
         select.select([ENDED], [], [], AFTER_FAILURE_S)
@@ -185,13 +199,13 @@ class Follower:
         while isinstance(message := line.receive(patient=False), Entry | Pages | Gone | Hashes):
             laying.apply(message)
         if not isinstance(message, Go):
-            raise Malformed(f"{type(message).__name__} among changes")
+            raise Malformed(f"expected a file change, got {type(message).__name__}")
         if message.fresh:
             laying.begin_afresh()
         if left := laying.finish(self._kept.get("seeds", {}), self._kept.get("artifact")):
             more = f" and {len(left) - 3} more" if len(left) > 3 else ""
             self._not_brought = (
-                f"; as the program left them, not as deployed: {', '.join(map(shown, left[:3]))}{more}"
+                f"; these files keep the program's changes instead of the deployed version: {', '.join(map(shown, left[:3]))}{more}"
             )
         self._laid = True
         self.ask("laid")
@@ -212,7 +226,8 @@ class Follower:
             pace = Pace(capture, line, self._not_brought)
             while not have_ended():
                 pace.step()
-            self.ask("ended")  # The death of the escort ends our input too, while the programs write on.
+            # Standard input also closes if the supervisor dies while the workload is still writing.
+            self.ask("ended")
             whole = capture.cut(alone=True)
             pace.tell()
             if whole:
@@ -221,7 +236,7 @@ class Follower:
 
 
 class Pace:
-    """When cuts are made, for one connection."""
+    """Decides when to capture a batch, for one connection to the node."""
 
     def __init__(self, capture: Capture, line: Line, remark: str) -> None:
         self._capture, self._line, self._remark = capture, line, remark
@@ -230,11 +245,11 @@ class Pace:
         self._told: Condition | None = None
 
     def step(self) -> None:
-        """Do what is due, and wait for what comes next."""
+        """Capture a batch or poll the databases, whichever is due, then wait for the next event."""
         capture, line = self._capture, self._line
         while line.heard:
             if not isinstance(mark := line.heard.popleft(), Mark):
-                raise Malformed(f"{type(mark).__name__} instead of a mark")
+                raise Malformed(f"expected a flush barrier, got {type(mark).__name__}")
             self._mark = mark.number
         if time.monotonic() >= self._due:
             self._cut()
@@ -272,14 +287,14 @@ class Pace:
         )
 
     def tell(self) -> None:
-        """The condition, if it has changed."""
+        """Send the capture status to the node if it has changed."""
         if (condition := self._capture.condition) != self._told:
             self._told = condition
             self._line.send(Condition(condition.how, condition.why + self._remark, condition.trouble))
 
 
 def main() -> None:
-    """Follow what the escort says in the one argument."""
+    """Confine this process and run the sidecar with the JSON configuration in its first argument."""
     kept, laid, listener, escort = json.loads(sys.argv[1])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if kept.get("filter"):

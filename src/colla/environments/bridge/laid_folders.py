@@ -1,15 +1,17 @@
-"""Before a program starts: makes its folders what the node says, then brings what was deployed. Standard library only.
+"""Writes a volume's state into the workload's directories before it starts, then adds the deployed files.
 
-Nothing runs beside this, and nothing is synced: whatever a crash leaves is compared by hash at the next start.
+Nothing else runs at the same time, and nothing is synced: whatever a crash leaves behind is compared by hash
+at the next start. This module uses only the standard library.
 
-Where a program keeps something inside its own folder, code and data lie side by side. `DEPLOYED`, a part of the state, says what the
-deploys have brought. By it, file by file (as dpkg treats files of configuration):
+If a program persists data inside its own directory, code and data are mixed. `DEPLOY_MANIFEST`, which is part
+of the volume, records the files that deployments installed. Each file is then merged the way dpkg treats
+configuration files:
 
-| in the kept folder | in the deployed one | then |
+| in the volume | in the deployment | result |
 | --- | --- | --- |
-| never there, or as a deploy brought it | new, or changed | it is brought |
-| as a deploy brought it | no more | it goes if the whole folder is kept, since old code does harm; else it stays |
-| made, changed or removed by the program; any SQLite database | whatever | it stays as it is |
+| absent, or as deployed | new or changed | installed |
+| as deployed | removed | deleted if the whole directory is persistent, else kept |
+| created, changed or removed by the program; any SQLite database | anything | left as it is |
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ from .wal import ROLLBACK, VERSIONS, WAL, page_bytes
 
 DEPLOYED: Final = OWN + b"/deployed"
 JOURNALLED: Final = OWN + b"/journalled-"
-"""With the `ready_name` of a database, an empty file: the program was seen to write to that one through SQLite."""
+"""The prefix of empty marker files, one for each database that the program wrote through SQLite."""
 DEPLOYED_VERSION: Final = 1
 DEPLOYED_BYTES_MAX: Final = 64 << 20
 AGED_BYTES_MIN: Final = 64 << 20
@@ -66,27 +68,31 @@ IN_APP: Final = APP.encode() + b"/"
 
 
 class Laying:
-    """One attempt. Everything raises `OSError`."""
+    """One attempt to bring the directories on disk to the volume's state. All methods raise `OSError`."""
 
     def __init__(self, tree: Tree, scope: Scope) -> None:
         self._tree, self._scope = tree, scope
         self.ledger = Ledger()
         self._unsettled: dict[bytes, Entry] = {}
-        """What gets its mode, owner and time at the end: until then its owner may write to it."""
+        """Entries whose mode, owner and time are set at the end.
+
+        Until then they stay writable by their owner.
+        """
         self._strays: list[bytes] = []
-        """What is here and not kept."""
+        """Paths that exist on disk but are not part of the volume."""
         self._copied: list[Entry] = []
-        """What was deployed, and is new here."""
+        """Entries that were just copied from the deployment or from a seed directory."""
         self._changed = False
 
-    # --- the node's state --------------------------------------------------------------------------------
+    # --- the volume's state ---
 
     def survey(self) -> Inventory:
-        """What is here."""
+        """Return an inventory of the volume's files on disk, and delete entries that cannot be captured."""
         inventory = Inventory()
         for path, found in self._tree.walk(enter=self._scope.keeps):
             entry = self._tree.entry(path, found)
-            # Several names of one file would all change with one of them: the node lays each by itself.
+            # A write would change all hard links at once, so remove them. The node resends each as its own
+            # file.
             if entry is None or not is_path(path) or (entry.kind == FILE and found.st_nlink > 1):
                 self._remove(path)
             elif not self._scope.keeps(path):
@@ -99,7 +105,7 @@ class Laying:
         return inventory
 
     def apply(self, change: Change | Hashes) -> None:
-        """Raises `Malformed` too."""
+        """Apply one change from the node to the disk. Raises `MalformedMessageError` if it does not fit."""
         path = change.path
         if not self._scope.covers(path):
             return
@@ -111,7 +117,7 @@ class Laying:
             self._take_ready(change)
         elif isinstance(change, Pages):
             if self.ledger.kind_of(path) != FILE:
-                raise Malformed("pages of what is no file")
+                raise Malformed("received pages for a path that is not a file")
             self._changed = True
             self.ledger.known[path].hashes.clear()
             with self._tree.open(path, os.O_WRONLY) as file:
@@ -120,13 +126,13 @@ class Laying:
             if self.ledger.kind_of(path) != change.kind:
                 self.ledger.drop(path)
             if path in self._scope.fixed and change.kind != FOLDER:
-                raise OSError(f"/{os.fsdecode(path)} is no folder in its data: keep the folder above it")
+                raise OSError(f"/{os.fsdecode(path)} is not a directory in the volume; persist its parent directory instead")
             self._make(change)
             self.ledger.put(Known(change))
 
     def _take_ready(self, told: Hashes) -> None:
         if self.ledger.kind_of(told.path) != FILE:
-            raise Malformed("hashes of what is no file")
+            raise Malformed("received hashes for a path that is not a file")
         known, self._changed = self.ledger.known[told.path], True
         if not known.hashes:
             ready = READY + b"/" + ready_name(told.path).encode()
@@ -135,18 +141,25 @@ class Laying:
         known.hashes += told.data
 
     def begin_afresh(self) -> None:
-        """The node has nothing."""
+        """Delete all of the volume's files on disk, because the node has no state for it yet."""
         for path in list(self.ledger.below.get(b"", ())):
             self.apply(Gone(path))
 
     def finish(self, seeds: dict[str, str], artifact: str | None) -> list[bytes]:
-        """All that the node says is applied. Returns what differs in the deployed folder and was not brought."""
+        """Add seed and deployed files and set all metadata, after the node's last change was applied.
+
+        Args:
+            seeds: Maps a persistent directory to the host directory that initializes it if it is new.
+            artifact: The deployed directory to merge into the volume, if any.
+        Returns:
+            The deployed paths that were not installed because the program has changed them.
+        """
         for path, known in self.ledger.known.items():
             if known.stamp is None and known.entry.kind == FILE and not known.hashes:
                 known.hashes = self._tree.hashes(path)
         laid = dict(self._unsettled)
         for path in self._strays:
-            # What is ignored may describe another state (an index, a cache); the deployed files are seen to below.
+            # Excluded files (an index, a cache) may describe another state. Deployed files are handled below.
             stays = not self._changed if self._scope.covers(path) else artifact and path.startswith(IN_APP)
             if not stays:
                 self._remove(path)
@@ -165,13 +178,13 @@ class Laying:
                     Known(entry, self.ledger.known[path].hashes, stamp_of(found), is_young(found))
                 )
         self._let_age()
-        # Any other database may be somebody's upload, of which not a byte must change.
+        # Any other database may be a user's upload, which must not be modified.
         for entry in [*self._journalled(), *self._copied]:
             self._switch_to_wal(entry)
         return left
 
     def _journalled(self) -> list[Entry]:
-        """The databases of which there is a note; the notes of those that are gone go too."""
+        """Return the databases that have a journal marker, and delete the markers of missing databases."""
         notes, found = {path for path in self.ledger.below.get(OWN, ()) if path.startswith(JOURNALLED)}, []
         for path, known in self.ledger.known.items():
             if notes and (note := _note_of(path)) in notes:
@@ -182,7 +195,7 @@ class Laying:
         return found
 
     def _let_age(self) -> None:
-        """The first cut reads again whatever was young when the program started: where that is much, waiting is quicker."""
+        """Wait until fresh timestamps are reliable, if that is faster than rereading those files later."""
         young = [known for known in self.ledger.known.values() if known.young]
         if sum(known.entry.size + BLOCK_BYTES for known in young) > AGED_BYTES_MIN:
             time.sleep(YOUNG_NS / 1e9)
@@ -190,7 +203,10 @@ class Laying:
                 known.young = False
 
     def _switch_to_wal(self, entry: Entry) -> None:
-        """Two bytes of its header say so, and are all that `PRAGMA journal_mode=WAL` needs to change (sqlite.org/fileformat2.html)."""
+        """Switch a database to WAL mode by setting the two header bytes that `PRAGMA journal_mode` sets.
+
+        Source: sqlite.org/fileformat2.html.
+        """
         if (
             not entry.size
             or entry.size % PAGE_BYTES
@@ -198,7 +214,8 @@ class Laying:
             or not self._scope.keeps(entry.path)
         ):
             return
-        with contextlib.suppress(PermissionError):  # What the program has locked away goes by cuts.
+        # A database that the program made inaccessible is captured as an ordinary file.
+        with contextlib.suppress(PermissionError):
             header = self._tree.sqlite_header(entry.path)
             if header[VERSIONS] != ROLLBACK or page_bytes(header) < PAGE_BYTES:
                 return
@@ -206,7 +223,7 @@ class Laying:
                 with self._tree.open(entry.path, os.O_WRONLY) as file:
                     _write(file, WAL, VERSIONS.start)
 
-    # --- what was deployed -------------------------------------------------------------------------------
+    # --- deployed files ---
 
     def _seed(self, seed: str, folder: bytes) -> None:
         with unless_missing(), contextlib.closing(Tree(seed, self._tree.owners)) as source:
@@ -230,7 +247,7 @@ class Laying:
                 continue
             here, database = _fingerprint(self._tree, path), database_of(path)
             if here == new:
-                if kept and noted is None:  # The state came from elsewhere, without our notes.
+                if kept and noted is None:  # The state was imported and has no deploy manifest.
                     brought[path] = new
             elif kept and database not in copied and self._tree.sqlite_header(database):
                 left += [path] if path == database else []
@@ -250,7 +267,7 @@ class Laying:
         return left
 
     def _take_away(self, wanted: dict[bytes, str], brought: dict[bytes, str]) -> None:
-        """What is deployed no more, and what the program has left where nothing is kept."""
+        """Remove files that are no longer deployed, and files that the program left outside the volume."""
         for stray in self._strays:
             for path, found in () if self._scope.covers(stray) else self._tree.walk(stray):
                 if path not in wanted or ~found.st_mode & (0o700 if stat.S_ISDIR(found.st_mode) else 0o600):
@@ -265,7 +282,7 @@ class Laying:
                 del brought[path]
 
     def _read_deployed(self) -> dict[bytes, str] | None:
-        """None if there are no notes, or none that make sense: the program could write there too."""
+        """Return the deploy manifest, or None if it is missing or invalid. The program can overwrite it."""
         with (
             unless_missing(),
             contextlib.suppress(ValueError, AttributeError),
@@ -286,7 +303,7 @@ class Laying:
     def _copy(self, source: Tree, there: bytes, path: bytes) -> None:
         if (entry := source.entry(there, source.stat(there))) is None:
             return
-        if not source.owners:  # Deployed files are shown read-only, and have no time of their own.
+        if not source.owners:  # Deployed files are read-only and have no meaningful modification time.
             entry = dataclasses.replace(entry, mode=entry.mode | stat.S_IWUSR, mtime_ns=time.time_ns())
         self._copied.append(entry := dataclasses.replace(entry, path=path))
         self._make(entry)
@@ -317,7 +334,7 @@ class Laying:
         if entry.kind == LINK or entry.mode & rights == rights:
             return
         self._unsettled.setdefault(entry.path, entry)
-        try:  # Beside Landlock modes are changed by descriptors only.
+        try:  # Under Landlock, modes can be changed only through file descriptors.
             with self._tree.open(entry.path, os.O_DIRECTORY if entry.kind == FOLDER else os.O_RDONLY) as file:
                 os.fchmod(file, entry.mode | rights)
         except PermissionError:
@@ -333,12 +350,13 @@ class Laying:
         with self._tree.open(entry.path, os.O_DIRECTORY if entry.kind == FOLDER else os.O_RDONLY) as file:
             if entry.kind == FILE:
                 os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
-            # No file of a stranger's is to run with the rights of this computer's owner.
+            # Clear setuid and setgid, so that an untrusted file never runs with the rights of the node's
+            # owner.
             os.fchmod(file, entry.mode & (0o1777 if entry.kind == FILE else 0o7777))
             return os.fstat(file)
 
     def _remove(self, top: bytes) -> None:
-        """With all below it; kept folders are only emptied."""
+        """Remove a path recursively. The volume's top-level directories are only emptied."""
         doomed = []
         for path, found in self._tree.walk(top, enter=bool):
             if is_folder := stat.S_ISDIR(found.st_mode):
@@ -352,7 +370,10 @@ class Laying:
 
 
 def note_journal(tree: Tree, database: bytes) -> None:
-    """Have it switched to WAL at the next start. A program that has spoilt our folder of notes goes on by cuts."""
+    """Mark a SQLite database so that it is switched to WAL mode at the workload's next start.
+
+    This does nothing if the program has damaged the metadata directory.
+    """
     with unless_missing(), contextlib.suppress(FileExistsError, PermissionError):
         if tree.stat(OWN) is None:
             with tree.at(OWN) as (root, name):
@@ -372,7 +393,7 @@ def _write(file: int, data: bytes, offset: int) -> None:
 
 
 def _fingerprint(tree: Tree, path: bytes) -> str:
-    """Equal for equal content; `/` for a folder, empty for nothing."""
+    """Return a string that identifies the content at `path`: `/` for a directory, "" if it is missing."""
     entry = tree.entry(path, tree.stat(path))
     if entry is None or entry.kind == FOLDER:
         return "/" if entry else ""

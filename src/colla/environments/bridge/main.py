@@ -1,25 +1,28 @@
-"""The bridge: runs beside one program, inside its sandbox, and joins it to the world. Standard library only.
+"""The shim: the parent process of one program, which runs inside the program's sandbox.
 
-It is started as `python -I -S -c START FOLDER CONFIG_FD REPLICA` (`sandbox.start_bridge`), starts the program as its child, and owns
-what must outlive the environment's own program: the listener, the log and the notes about what happened. So a replica
-goes on, and its end is known, whatever happens to the environment or the agent. It
+Like containerd's shim, it owns what must outlive the environment server: the listener, the log and the status
+file. A replica therefore keeps running, and its exit is recorded, whatever happens to the environment or the
+agent. It is started with `python -I -S -c` and reads its configuration from a file descriptor (see
+`sandbox`). The shim
 
-- accepts on the inherited Unix listener and copies bytes to where the program listens (`port_finder`),
-  since inside a network namespace nobody else reaches those (a program that takes LISTEN_FDS accepts itself);
-- opens a port of the loopback for each thing that the program may reach (`Way`);
-- writes the program's lines to two log segments of bounded size, numbered and dated;
-- passes signals on to the program's process group: as first process of a PID namespace it can be signalled
-  where the program, without a handler of its own, could not; SIGALRM is passed on as SIGKILL;
-- fences the program in where there is no sandbox around both of them (`fence`);
-- runs commands beside the program, and holds it still for a moment, when the environment asks for it (`Request`);
-- measures what the program writes into its scratch folder and ends it when that is too much (`Room`);
-- has what the program keeps laid before its start, and followed to its end (`Keeping`);
-- reaps orphans and leaves no process behind when the program ends.
+- accepts on the inherited Unix socket and relays bytes to the program's port (`port_finder`), which is
+  unreachable from outside the network namespace; a program with socket activation accepts by itself;
+- opens a loopback port for each destination that the program may reach (`OutboundPort`);
+- writes the program's output, numbered and timestamped, to two log segments of bounded size;
+- forwards signals to the program's process group, with SIGALRM forwarded as SIGKILL; as PID 1 of a namespace,
+  a program without handlers could not be signaled;
+- confines the program with `landlock` if no sandbox surrounds both processes;
+- runs commands beside the program, or freezes it, when the environment requests it (`ShimControlRequest`);
+- kills the program if its scratch directory exceeds the quota (`DiskQuotaMonitor`);
+- has the volume materialized before the start and captured until the exit (`ShimVolumeWorkload`);
+- reaps orphans and leaves no process behind when the program exits.
 
-Notes are JSON lines in the status file: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent": [port]}, {"check": text},
-{"failed": text}, {"overfull": text}, {"unkept": folder}, {"exited": code|null, "signal": n|null}.
+The status file holds JSON lines: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent":
+[port]}, {"check": text}, {"failed": text}, {"overfull": text}, {"unkept": directory}, {"exited": code|null,
+"signal": n|null}.
 
-It runs as a package of its own, with nothing else of colla in sight.
+The shim uses only the standard library and the capture package; the rest of colla is not visible in the
+sandbox.
 """
 
 # Importing pathlib would add a fifth to the time until the program starts.
@@ -45,15 +48,15 @@ from .freezer import Freezer
 from .port_finder import Finder
 
 CONNECTIONS_MAX = 512
-"""Beyond it, connections wait in the listener's queue."""
+"""The most connections to relay at once. Further ones wait in the listener's backlog."""
 POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
 DRAIN_BYTES_MAX = 1 << 20
-"""What is still read of a program's output once it has ended."""
+"""How much remaining output is read from each pipe after the program has exited."""
 PR_SET_CHILD_SUBREAPER = 36
 
 
 class Bridge:
-    """The loop. Owns every descriptor that was inherited and the program's process."""
+    """The shim's event loop, which owns the program's process and all inherited file descriptors."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.config = config
@@ -91,10 +94,12 @@ class Bridge:
         self.selector.register(self.signals, selectors.EVENT_READ, self.on_signals)
 
     def note(self, **facts: object) -> None:
+        """Append one JSON line to the status file. Write errors are ignored."""
         with contextlib.suppress(OSError):
             os.write(self.config["status"], json.dumps(facts).encode() + b"\n")
 
     def watch(self, sock: Any, before: int, after: int, joint: Joint) -> None:
+        """Change the events that the selector watches on `sock` from the mask `before` to `after`."""
         if before == after:
             return
         if not before:
@@ -107,7 +112,7 @@ class Bridge:
     # --- the program -------------------------------------------------------------------------------------
 
     def launch(self) -> None:
-        """Start the program in a session of its own. Notes its pid, or why it could not be started."""
+        """Start the program in its own session, and record its pid or the reason why it failed to start."""
         reads = []
         writes = []
         for _ in ("stdout", "stderr", "problem"):
@@ -132,6 +137,7 @@ class Bridge:
             self.selector.register(fd, selectors.EVENT_READ, self.on_output)
 
     def on_output(self, fd: Any, _mask: int) -> None:
+        """Copy available output of the program to the log, and close the pipe at end of file."""
         for output in self.outputs:
             if output.fd == fd and output.read() == 0:
                 self.selector.unregister(fd)
@@ -140,6 +146,7 @@ class Bridge:
                 return
 
     def on_signals(self, _fd: Any, _mask: int) -> None:
+        """Forward pending signals to the program's process group, and reap exited children."""
         for number in os.read(self.signals, 256):
             if number != signal.SIGCHLD and self.program_status is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -147,6 +154,7 @@ class Bridge:
         self.reap()
 
     def reap(self) -> None:
+        """Collect the exit status of every child that has exited."""
         with contextlib.suppress(ChildProcessError):
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -162,7 +170,12 @@ class Bridge:
     # --- the endpoint ------------------------------------------------------------------------------------
 
     def find_target(self) -> bool:
-        """Whether the program listens where it was told to. Until then a port of its own will do."""
+        """Look for the address where the program listens, and start relaying connections to it.
+
+        Returns:
+            True if the program listens at its assigned address, which ends the search. Until then, any other
+            port on which it serves is used.
+        """
         found, final = self.finder.look(descendants)
         if found is not None and found != self.target:
             self.target = found
@@ -172,6 +185,7 @@ class Bridge:
         return final
 
     def accept(self, _listener: Any, _mask: int) -> None:
+        """Accept one connection and relay it to the program."""
         assert self.target is not None
         try:
             near, _ = self.listener.accept()
@@ -192,10 +206,12 @@ class Bridge:
         self.accept_if_room()
 
     def joint_closed(self, joint: Joint) -> None:
+        """Forget a closed relay, and resume accepting if the limit had been reached."""
         self.joints.pop(id(joint), None)
         self.accept_if_room()
 
     def accept_if_room(self) -> None:
+        """Accept connections only while the program listens and fewer than `CONNECTIONS_MAX` are open."""
         room = self.target is not None and len(self.joints) < CONNECTIONS_MAX
         if room and not self.accepting:
             self.selector.register(self.listener, selectors.EVENT_READ, self.accept)
@@ -203,10 +219,10 @@ class Bridge:
             self.selector.unregister(self.listener)
         self.accepting = room
 
-    # --- life --------------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     def run(self) -> NoReturn:
-        """Serve until the program has ended; exits as it did."""
+        """Start the program, serve until it exits, and exit with its status."""
         if "kept" in self.config:
             self.keeping = Keeping(self)
         self.launch()
@@ -225,26 +241,30 @@ class Bridge:
             waits += [wait for wait in steps if wait is not None]
             timeout = min(waits, default=None)
             for key, mask in self.selector.select(timeout):
-                # A callback may have closed what a later key of the same batch names.
+                # A callback may have closed the descriptor of a later key in the same batch.
                 if self.selector.get_map().get(key.fd) is key:
                     key.data(key.fileobj, mask)
         self.end(self.program_status)
 
     def measure(self) -> float | None:
-        """End the program if it has written too much; when to measure again (seconds from now)."""
+        """Kill the program if it exceeds its scratch quota.
+
+        Return the seconds until the next check, if any.
+        """
         again, too_much = self.room.step()
         if self.room.growing and not self.unkept:
             self.unkept = True
             self.note(unkept=self.room.growing)
         if too_much and not self.overfull:
             self.overfull = True
-            self.note(overfull=f"it wrote {too_much} into its scratch folder")
+            self.note(overfull=f"it wrote {too_much} into its scratch directory")
         if self.overfull and self.program_status is None:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.program, signal.SIGKILL)  # What it has started ends with it: see `end`.
+                os.killpg(self.program, signal.SIGKILL)  # `shut_down` kills its descendants.
         return again
 
     def end(self, status: int) -> NoReturn:
+        """Kill leftover processes, flush logs and the volume, record the wait `status`, and exit."""
         self.check.kill()
         kill_descendants(self.program)
         for output in self.outputs:
@@ -264,14 +284,17 @@ class Bridge:
 
 
 def free_port() -> int:
-    """A TCP port of the loopback that was free a moment ago; nothing better exists without a namespace."""
+    """Return a loopback TCP port that was just free.
+
+    Without a network namespace, this race is unavoidable.
+    """
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return int(sock.getsockname()[1])
 
 
 def main() -> NoReturn:
-    """Read the configuration from its descriptor and serve."""
+    """Read the configuration from the file descriptor in the first argument, and run the shim."""
     with open(int(sys.argv[1]), "rb") as file:
         config = json.load(file)
     if not config["contained"]:
@@ -279,7 +302,7 @@ def main() -> NoReturn:
     Bridge(config).run()
 
 
-# -- becoming the program -------------------------------------------------------------------------------------
+# -- executing the program --
 
 
 FORWARDED = tuple(getattr(signal, f"SIG{name}") for name in ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2"))
@@ -287,7 +310,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def fd_above_3(fd: int) -> int:
-    """The same file under a number that the program's inherited listener (3) does not overwrite."""
+    """Renumber `fd` above 3 if needed, so that the program's inherited listener (3) cannot overwrite it."""
     import fcntl
 
     if fd > 3:
@@ -298,7 +321,11 @@ def fd_above_3(fd: int) -> int:
 
 
 def become_program(config: dict[str, Any], env: dict[str, str], writes: list[int]) -> NoReturn:
-    """In the child: turn into the program, or tell the parent why not."""
+    """Set up a forked child and exec the command.
+
+    Args:
+        writes: The descriptors for standard output, standard error, and the message if the exec fails.
+    """
     try:
         os.setsid()
         for number in (*FORWARDED, signal.SIGCHLD, signal.SIGPIPE):
@@ -335,21 +362,22 @@ def become_program(config: dict[str, Any], env: dict[str, str], writes: list[int
 
 
 def prctl(option: int, value: int) -> None:
-    """Linux only; elsewhere the process group is all that can be held together."""
+    """Call prctl(2) on Linux. On other systems this does nothing, and only the process group is tracked."""
     if sys.platform == "linux":
         import ctypes
 
         ctypes.CDLL(None).prctl(option, int(value), 0, 0, 0)
 
 
-# -- the command that checks its health -----------------------------------------------------------------------
+# -- health check command --
 
 
-CHECK_CHANGES_MAX = 401  # Notes about health; an odd number, so that what changes for ever ends as unhealthy.
+# Limits the health entries in the status file. It is odd, so that endless flapping ends as unhealthy.
+CHECK_CHANGES_MAX = 401
 
 
 class Check:
-    """Runs the command that checks the program's health, now and then, one at a time; notes what changes."""
+    """Runs the health check command periodically, one at a time, and records changes of its result."""
 
     def __init__(self, bridge: Bridge) -> None:
         self.bridge, self.config = bridge, bridge.config
@@ -359,12 +387,12 @@ class Check:
         self.changes = 0
 
     def step(self) -> float | None:
-        """Start, or end, what is due; when to be called again (seconds from now)."""
+        """Start a check that is due or kill one that timed out. Return the seconds until the next step."""
         if not self.config.get("check"):
             return None
         if time.monotonic() >= self.due:
             if self.pid:
-                self.told(f"the command that checks it took longer than {self.config['check_timeout_s']:g} s")
+                self.told(f"the health check command took longer than {self.config['check_timeout_s']:g} s")
                 self.kill()
             else:
                 self.launch()
@@ -372,6 +400,7 @@ class Check:
         return max(0.0, self.due - time.monotonic())
 
     def launch(self) -> None:
+        """Start the health check command with its output discarded."""
         nowhere = fd_above_3(os.open(os.devnull, os.O_RDWR))
         self.pid = os.fork()
         if not self.pid:
@@ -380,37 +409,40 @@ class Check:
         os.close(nowhere)
 
     def ended(self, status: int) -> None:
+        """Record the result of the check from its wait `status`, and schedule the next one."""
         code = os.waitstatus_to_exitcode(status)
-        if code != -signal.SIGKILL:  # Otherwise it took too long.
-            self.told("" if code == 0 else f"the command that checks it ended with {code}")
+        if code != -signal.SIGKILL:  # SIGKILL means a timeout, which is already recorded.
+            self.told("" if code == 0 else f"the health check command exited with code {code}")
         self.pid = 0
-        # What is not healthy yet, or any more, is looked at sooner.
+        # An unhealthy program is checked again sooner.
         self.due = time.monotonic() + min(self.config["check_interval_s"], 0.2 if self.found else 3600.0)
 
     def told(self, found: str) -> None:
+        """Write the result to the status file if it has changed. An empty result means healthy."""
         if found != self.found and self.changes < CHECK_CHANGES_MAX:
             self.found, self.changes = found, self.changes + 1
             self.bridge.note(check=found)
 
     def kill(self) -> None:
+        """Kill the running check's process group, if there is one."""
         with contextlib.suppress(ProcessLookupError):
             if self.pid:
                 os.killpg(self.pid, signal.SIGKILL)
 
 
-# -- what the environment asks for ----------------------------------------------------------------------------
+# -- control requests from the environment --
 
 
 REQUESTS_MAX = 4
-"""At the same time; further ones are hung up on."""
+"""The most concurrent control requests. Further connections are closed."""
 REQUEST_BYTES_MAX = 128 << 10
 TIMEOUT_S_MAX = 3600.0
 FREEZE_S_MAX = 1.0
-"""Whoever waits for the program must not take it for dead."""
+"""The longest freeze. It is short so that clients do not consider the program dead."""
 
 
 class Requests:
-    """All that go on now. Each is a connection to the inherited control socket that begins with a line of JSON."""
+    """Accepts and tracks requests on the shim's control socket. Each starts with one line of JSON."""
 
     def __init__(self, bridge: Bridge) -> None:
         self.bridge = bridge
@@ -421,24 +453,24 @@ class Requests:
         bridge.selector.register(self.listener, selectors.EVENT_READ, self.accept)
 
     def accept(self, _listener: Any, _mask: int) -> None:
-        """Somebody wants something."""
+        """Accept a control connection, or close it if too many are open."""
         with contextlib.suppress(OSError):
             connection, _ = self.listener.accept()
             if len(self.open) >= REQUESTS_MAX:
                 connection.close()
                 return
-            # It blocks for the command, whose output it becomes; we ourselves never wait for it.
+            # The socket becomes the command's output, so it must block. The shim itself uses MSG_DONTWAIT.
             connection.setblocking(True)
             self.open.append(Request(self, connection))
 
     def ended(self, pid: int, status: int) -> None:
-        """A child has ended, one of ours perhaps."""
+        """Pass a child's wait `status` to the request that started it, if any."""
         for request in self.open:
             if request.pid == pid:
                 request.ended(status)
 
     def step(self) -> float | None:
-        """End what takes too long; when to be called again (seconds from now)."""
+        """Stop requests that have timed out. Return the seconds until the next deadline, if any."""
         for request in list(self.open):
             if time.monotonic() >= request.until:
                 request.stop()
@@ -447,13 +479,13 @@ class Requests:
 
 
 class Request:
-    """One of them. Who hangs up ends it.
+    """One exec or freeze request to the shim. Closing the connection cancels it.
 
-    {"command": [...], "timeout_s": n} runs a command as isolated as the program, with the same variables and limits. What it writes is
-    what comes back; last come a zero byte, its exit code and a line's end.
+    `{"command": [...], "timeout_s": n}` runs a command with the program's isolation, variables and limits.
+    The response is the command's output, followed by a zero byte, the exit code and a newline.
 
-    {"freeze_s": n} holds the program still, with all that it has started. A line comes back once nothing moves any more; when the time is
-    over it goes on, and the connection ends.
+    `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
+    When the time is up, it thaws them and closes the connection.
     """
 
     def __init__(self, requests: Requests, connection: socket.socket) -> None:
@@ -464,7 +496,7 @@ class Request:
         self.bridge.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
     def on_ready(self, _connection: Any, mask: int) -> None:
-        """Its line comes, or the end of its command can be told, or the other side has hung up."""
+        """Handle a socket event: read the request, send the exit code, or notice a disconnect."""
         try:
             if mask & selectors.EVENT_WRITE:
                 self.connection.send(self.trailer, socket.MSG_DONTWAIT)
@@ -487,14 +519,14 @@ class Request:
                 self.close()
 
     def begin(self, wanted: dict[str, Any]) -> None:
-        """Do what was asked for. Raises when that makes no sense."""
+        """Start the requested freeze or command. An invalid or failed request raises an exception."""
         if "freeze_s" in wanted:
             self.until = time.monotonic() + min(float(wanted["freeze_s"]), FREEZE_S_MAX)
             if not self.bridge.freezer_lock.acquire(blocking=False):
-                raise ValueError("it is held still already")
+                raise ValueError("the program is already frozen")
             self.freezes = True
             if not self.bridge.freezer.freeze(self.until):
-                raise ValueError("it does not stand still")
+                raise ValueError("the program could not be frozen in time")
             self.connection.send(b"frozen\n", socket.MSG_DONTWAIT)
             return
         command, timeout_s = [str(word) for word in wanted["command"]], float(wanted["timeout_s"])
@@ -506,7 +538,7 @@ class Request:
             become_program(told, self.bridge.env, [output] * 3)
 
     def ended(self, status: int) -> None:
-        """What the command has left in its process group ends with it; then its code is told."""
+        """Kill what is left of the command's process group, and queue its exit code for sending."""
         self.kill()
         self.pid = 0
         self.trailer = b"\0%d\n" % os.waitstatus_to_exitcode(status)
@@ -514,20 +546,20 @@ class Request:
         self.bridge.selector.modify(self.connection, selectors.EVENT_WRITE, self.on_ready)
 
     def stop(self) -> None:
-        """Its time is over. A command that is killed still tells its code."""
+        """End the request after its timeout. A command that is killed still reports its exit code."""
         if self.pid:
             self.kill()
         else:
             self.close()
 
     def kill(self) -> None:
-        """End the command and its process group."""
+        """Kill the command and its process group."""
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """Hang up, also on what still holds the connection as its output."""
+        """Thaw the program if needed, and shut down the connection even if a process still holds it open."""
         if self.freezes:
             self.bridge.freezer.thaw()
             self.bridge.freezer_lock.release()
@@ -559,14 +591,17 @@ def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
     return Freezer(lambda: [cgroup["freeze"]], set_frozen, list)
 
 
-# -- what it keeps --------------------------------------------------------------------------------------------
+# -- volume --
 
 
 KEPT_FILES_MAX = 1_000_000
 
 
 class Keeping:
-    """The program, as the escort of its follower needs it (`escort.Programs`). Once this is made, the data are laid."""
+    """Adapts the shim's program to the capture supervisor's `SupervisedWorkload` protocol.
+
+    The constructor starts the supervisor and blocks until the volume is materialized.
+    """
 
     def __init__(self, bridge: Bridge) -> None:
         from .escort import Escort
@@ -584,13 +619,16 @@ class Keeping:
             _thread.start_new_thread(self.measure, ())
 
     def measure(self) -> None:
-        """What is ignored, or more than may be kept, has as much room as a scratch folder. There may be too many files for the loop."""
+        """Abort the workload once its volume directory exceeds the volume size plus the scratch quota.
+
+        This runs in its own thread, because there may be too many files to scan in the event loop.
+        """
         kept = self.bridge.config["kept"]
         bytes_max = kept["bytes_max"] + self.bridge.room.bytes_max
         room = Room({"scratch": [kept["root"]], "scratch_bytes_max": bytes_max}, KEPT_FILES_MAX)
         while not (found := room.step())[1]:
             time.sleep(found[0] or 0.0)
-        self.abandon(f"it wrote {found[1]} into the folders that it keeps")
+        self.abandon(f"it wrote {found[1]} to its volume directories")
 
     def pids(self) -> list[int]:
         return descendants()
@@ -616,18 +654,19 @@ CHUNK_BYTES = 64 << 10
 
 
 class Joint:
-    """Two connected sockets whose bytes are copied both ways; at most one chunk waits in each direction."""
+    """Copies bytes between two sockets in both directions, buffering at most one chunk each way."""
 
     def __init__(self, bridge: Bridge, near: socket.socket, far: socket.socket, first: bytes = b"") -> None:
         self.bridge, self.near, self.far = bridge, near, far
         self.waiting = {near: b"", far: first}
-        """What is still to be written to each; `first` goes before all that comes from near."""
+        """The bytes not yet written to each socket. `preamble` precedes all data from the client."""
         self.ended = {near: False, far: False}
         self.connecting = True
         self.masks = {near: 0, far: 0}
         self.watch()
 
     def watch(self) -> None:
+        """Register both sockets for the events that the relay can currently handle."""
         for sock, other in ((self.near, self.far), (self.far, self.near)):
             mask = 0
             if self.connecting:
@@ -641,6 +680,9 @@ class Joint:
             self.masks[sock] = mask
 
     def on_ready(self, sock: Any, mask: int) -> None:
+        """Move data for a socket that is ready, and close the relay on an error or once both sides
+        are done.
+        """
         other = self.far if sock is self.near else self.near
         try:
             if self.connecting:
@@ -660,7 +702,7 @@ class Joint:
         except BlockingIOError:
             pass
         except OSError:
-            # Whichever side broke off, the other learns it by its connection being closed.
+            # Whichever side failed, closing both tells the other.
             self.close()
             return
         if all(self.ended.values()) and not any(self.waiting.values()):
@@ -669,11 +711,13 @@ class Joint:
             self.watch()
 
     def write(self, sock: socket.socket) -> None:
+        """Write as many pending bytes to `sock` as it accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             sent = sock.send(self.waiting[sock])
             self.waiting[sock] = self.waiting[sock][sent:]
 
     def close(self) -> None:
+        """Close both sockets and remove the relay from the shim."""
         for sock in (self.near, self.far):
             self.bridge.watch(sock, self.masks[sock], 0, self)
             sock.close()
@@ -681,12 +725,15 @@ class Joint:
 
 
 JOINTS_MAX = 256
-"""Connections of one program by all its ways; further ones are closed at once."""
+"""The number of open relays at which new outbound connections are closed immediately."""
 BACKLOG = 64
 
 
 class Way:
-    """One of them; listens from the beginning, so that the program finds it there."""
+    """A loopback port in the sandbox that forwards the program's connections to a Unix socket of the node.
+
+    It listens before the program starts, and environment variables tell the program its number.
+    """
 
     def __init__(self, bridge: Bridge, config: dict[str, Any]) -> None:
         self.bridge, self.door, self.first = bridge, config["socket"], config["first"].encode()
@@ -697,7 +744,7 @@ class Way:
         bridge.selector.register(self.listener, selectors.EVENT_READ, self.accept)
 
     def accept(self, _listener: Any, _mask: int) -> None:
-        """Join what comes to the door. While the agent is away nobody opens, and the connection ends."""
+        """Relay a new connection to the node's socket. If the agent is down, the connection is closed."""
         try:
             near, _ = self.listener.accept()
         except OSError:
@@ -719,22 +766,26 @@ class Way:
         self.bridge.joints[id(joint)] = joint
 
 
-# -- what it writes on stdout and stderr ----------------------------------------------------------------------
+# -- stdout and stderr --
 
 
 CHUNK_BYTES = 64 << 10
 LINE_BYTES_MAX = 8192
-"""Longer lines are cut into several."""
+"""Longer log lines are split."""
 
 
 class LogSegments:
-    """Two files written in turn: when one is full the other is emptied. Their sum is the bound."""
+    """A bounded log of two files.
+
+    When the current file reaches `bytes_max`, the other is emptied and used.
+    """
 
     def __init__(self, fds: list[int], bytes_max: int) -> None:
         self.fds, self.bytes_max = fds, bytes_max
         self.current, self.written, self.number = 0, 0, 0
 
     def write(self, stream: str, text: bytes) -> None:
+        """Append one line with its sequence number, time and stream (`o` or `e`)."""
         self.number += 1
         line = b"%d %.3f %s %s\n" % (self.number, time.time(), stream.encode(), text)
         if self.written + len(line) > self.bytes_max:
@@ -747,14 +798,17 @@ class LogSegments:
 
 
 class Output:
-    """One of the program's two output pipes, cut into lines."""
+    """Reads the program's stdout or stderr pipe and writes it to the log line by line."""
 
     def __init__(self, fd: int, stream: str, log: LogSegments) -> None:
         self.fd, self.stream, self.log, self.rest = fd, stream, log, b""
         os.set_blocking(fd, False)
 
     def read(self) -> int | None:
-        """Take what is there; the number of bytes, 0 at the end, None when nothing waits."""
+        """Log the available output.
+
+        Return the number of bytes read, 0 at end of file, or None if it would block.
+        """
         try:
             data = os.read(self.fd, CHUNK_BYTES)
         except BlockingIOError:
@@ -769,12 +823,12 @@ class Output:
         return len(data)
 
 
-# -- what it writes into its scratch folder -------------------------------------------------------------------
+# -- scratch quota --
 
 
 PAUSE_S = 1.0
 UNMEASURED_S_MAX = 15.0
-"""What others make free meanwhile hides what the program takes, until then."""
+"""The longest time between scans. Space that others free can hide the program's writes until then."""
 SHARE = 8
 REST_FACTOR = 20.0
 FILES_MAX = 100_000
@@ -782,28 +836,33 @@ DEPTH_MAX = 100
 BLOCK_BYTES = 512
 CACHES = (".cache", ".npm", ".gunicorn", "node-compile-cache")
 TMP_GROWTHS = 3
-"""Much passes through /tmp: only what is more than ever at so many measures seems to be meant to stay."""
+"""/tmp counts as holding persistent data only after this many scans have each found a new maximum."""
 
 
 class Room:
-    """What is left of it; asked by the loop."""
+    """Checks periodically that a program's directories stay within their byte and file limits."""
 
     def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
         self.kept_home = config.get("kept_home")
-        """Mounted into the scratch folder, and no part of it."""
+        """The volume's home directory, which is mounted inside the scratch directory but not counted."""
         self.files_max = files_max or FILES_MAX
         self.folders: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + PAUSE_S
         self.growing = ""
-        """Where the program seems to keep something, as it would say: in `~`, or `/tmp`."""
+        """Where the program appears to store data that is not persisted: a path in `~`, `/tmp`, or ""."""
         self.tmp_bytes = self.tmp_growths = 0
         self.measured = time.monotonic()
         self.free: list[tuple[int, int]] = [free(folder) for folder in self.folders] if self.bytes_max else []
-        """Bytes and files of each folder's disk at the last measure."""
+        """The free bytes and inodes on each directory's file system at the last scan."""
 
     def step(self) -> tuple[float | None, str]:
-        """When to ask again (seconds from now; None: never), and what is too much, if something is."""
+        """Scan the directories if a check is due.
+
+        Returns:
+            The seconds until the next call (None if there is no quota), and a description of the exceeded
+            limit or "".
+        """
         if not self.bytes_max:
             return None, ""
         now = time.monotonic()
@@ -815,19 +874,19 @@ class Room:
         return self.due - now, found
 
     def filling(self) -> bool:
-        """Whether the disk has less room than at the last measure, by so much that it matters."""
+        """Return whether free space has dropped enough since the last scan to justify another one."""
         there = [free(folder) for folder in self.folders]
         for now, before in zip(there, self.free, strict=True):
             if before[0] - now[0] > self.bytes_max // SHARE or before[1] - now[1] > FILES_MAX // SHARE:
                 self.free = there
                 return True
-        # Where others made room, that is the measure from now on.
+        # If other processes freed space, that becomes the new baseline.
         pairs = zip(there, self.free, strict=True)
         self.free = [(max(now[0], before[0]), max(now[1], before[1])) for now, before in pairs]
         return False
 
     def measure(self) -> str:
-        """What is too much, in words; empty when nothing is."""
+        """Scan the directories, and return a description of the exceeded limit, or "" if there is none."""
         self.measured = time.monotonic()
         files, written = 0, 0
         filled: dict[str, int] = {}
@@ -845,7 +904,7 @@ class Room:
                             filled[folder] = filled.get(folder, 0) + entry.stat(follow_symlinks=False).st_size
                         elif entry.is_dir(follow_symlinks=False) and entry.path != self.kept_home:
                             if depth == DEPTH_MAX:
-                                return f"folders deeper than {DEPTH_MAX}"
+                                return f"directories nested deeper than {DEPTH_MAX} levels"
                             pending.append((entry.path, depth + 1))
             if written > self.bytes_max:
                 break
@@ -855,7 +914,7 @@ class Room:
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
 
     def judge(self, filled: dict[str, int]) -> None:
-        """Find what is `growing`, by the bytes of files in each folder."""
+        """Set `unpersisted_dir` from the size of the files in each directory."""
         homes, tmp_bytes = set(), 0
         for folder, size in filled.items():
             _, top, below, *_ = f"{folder.removeprefix(self.folders[0])}//".split("/", 3)
@@ -871,7 +930,7 @@ class Room:
 
 
 def free(folder: str) -> tuple[int, int]:
-    """Bytes and files for which its disk has room; nothing where that cannot be told."""
+    """Return the free bytes and inodes of a directory's file system, or zeros if they are unknown."""
     try:
         disk = os.statvfs(folder)
     except OSError:
@@ -880,7 +939,7 @@ def free(folder: str) -> tuple[int, int]:
 
 
 def deleted_bytes(folders: list[str]) -> int:
-    """What the files take that this process's descendants hold open, on the folders' disk, and that have no name any more."""
+    """Return the disk usage of deleted files that descendants hold open on the directories' file systems."""
     disks = set()
     for folder in folders:
         with contextlib.suppress(OSError):
@@ -896,16 +955,16 @@ def deleted_bytes(folders: list[str]) -> int:
     return sum(found.values())
 
 
-# -- leaving nothing behind -----------------------------------------------------------------------------------
+# -- process cleanup --
 
 
 KILL_PASSES_MAX = 100
 OURS: list[Callable[[], int]] = []
-"""Tell children that are not the program's: the follower."""
+"""Functions that return the pids of children that are not part of the workload: the capture sidecar."""
 
 
 def descendants() -> list[int]:
-    """Every process below this one but `OURS`, from /proc; empty where there is none."""
+    """Return the pids of all descendants except the capture sidecar, or an empty list without /proc."""
     parents: dict[int, int] = {}
     with contextlib.suppress(OSError):
         for name in os.listdir("/proc"):
@@ -925,7 +984,7 @@ def descendants() -> list[int]:
 
 
 def kill_descendants(group: int) -> None:
-    """Kill what the program left behind; orphans are this process's children, as it is their reaper."""
+    """Kill the process group `group` and all other descendants, including orphans adopted by the shim."""
     with contextlib.suppress(OSError):
         os.killpg(group, signal.SIGKILL)
     for _ in range(KILL_PASSES_MAX):

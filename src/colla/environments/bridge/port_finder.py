@@ -1,8 +1,9 @@
-"""Finds where a program listens: where it was told to (`PORT`, `COLLA_SOCKET`), or on a port that it insists on. Standard library only.
+"""Finds where a program listens: at its assigned address (`PORT`, `COLLA_SOCKET`) or on its own port.
 
-To listen is not yet to serve: gunicorn opens its port before it loads the application. And a port of the program's own may be that of
-its database. So each is asked for `/` once. Where it was told to listen any answer counts, elsewhere one in HTTP. Only sockets that the
-program's own processes hold are looked at (proc(5)).
+An open port does not prove that the program serves: gunicorn listens before it loads the application, and
+another port may belong to an embedded database. Each candidate is therefore probed once with `GET /`. At the
+assigned address any response counts; elsewhere it must be HTTP. Only sockets that the program's own processes
+hold are considered (proc(5)). This module uses only the standard library.
 """
 
 # Importing pathlib would add a fifth to the time until the program starts.
@@ -20,20 +21,23 @@ from typing import Any
 
 PORTS_MAX = 16
 LOOK_AROUND_S = 0.25
-"""Between two looks for ports of its own."""
+"""The interval between scans for ports that the program chose itself."""
 RAW_AFTER_S = 1.0
-"""What cannot be asked has so long to open `PORT` after another one."""
+"""How long a raw TCP service, which cannot be probed, has to open `PORT` after it opened another port."""
 ANSWER_BYTES_MAX = 4 << 20
-"""So much of an answer is read, so that the program does not complain of a visitor who hung up."""
+"""How much of a probe's response is read, so that the program does not log an aborted request."""
 NODE_INSPECTOR = 9229
 QUESTION = b"GET / HTTP/1.1\r\nHost: localhost\r\nUser-Agent: colla-health\r\nConnection: close\r\n\r\n"
 
 Target = tuple[int, Any]
-"""A family of sockets and an address."""
+"""A socket family and an address."""
 
 
 class Finder:
-    """Asked by the bridge's loop, at once when there is `news`; never waits for an answer."""
+    """Discovers the address where a program serves, without blocking on probe responses.
+
+    The shim calls `find` periodically, and immediately when `has_new_response` is set.
+    """
 
     def __init__(
         self, config: dict[str, Any], port: int, selector: selectors.BaseSelector, note: Callable[..., None]
@@ -45,15 +49,15 @@ class Finder:
         if config["listen"] in ("auto", "port"):
             self.told += [(socket.AF_INET, ("127.0.0.1", port)), (socket.AF_INET6, ("::1", port))]
         self.own: dict[Target, float] = {}
-        """Where it was seen to listen, and since when."""
+        """The addresses where the program was found listening, with the monotonic time of discovery."""
         self.answers: dict[Target, bytes | None] = {}
-        """How the answers begin; None while one is awaited."""
+        """The first bytes of each probe's response, or None while the response is pending."""
         self.chosen: Target | None = None
         self.news = False
         self.due = time.monotonic() + LOOK_AROUND_S
 
     def look(self, processes: Callable[[], list[int]]) -> tuple[Target | None, bool]:
-        """Where it serves, if it does, and whether that is where it was told to."""
+        """Return the address where the program serves (or None), and whether it is the assigned address."""
         self.news, auto = False, self.config["listen"] == "auto"
         asks = auto and not self.config["raw"] and not self.config["checked"]
         for target in self.told:
@@ -72,12 +76,16 @@ class Finder:
         return self.chosen, False
 
     def serves(self, target: Target, now: float) -> bool:
+        """Return whether a port that the program chose speaks HTTP or, for raw TCP, accepts connections."""
         if self.config["raw"]:
             return now - self.own[target] >= RAW_AFTER_S and self.answer(target, False) is not None
         return (self.answer(target, True) or b"").startswith(b"HTTP/")
 
     def answer(self, target: Target, asks: bool) -> bytes | None:
-        """How its answer begins, None while there is none. Unless it `asks`, to take a connection is answer enough."""
+        """Probe an address, and return the first bytes of its response, or None if there is none yet.
+
+        Without `send_request`, an accepted connection counts as an empty response.
+        """
         if target in self.answers:
             return self.answers[target]
         with contextlib.suppress(OSError), socket.socket(target[0], socket.SOCK_STREAM) as probe:
@@ -91,6 +99,7 @@ class Finder:
         return None
 
     def hear(self, target: Target, probe: socket.socket) -> None:
+        """Read the response to a probe in the background, and store its first bytes."""
         left = ANSWER_BYTES_MAX
 
         def on_ready(_probe: Any, _mask: int) -> None:
@@ -101,7 +110,7 @@ class Finder:
             except OSError:
                 data = b""
                 if first:
-                    del self.answers[target]  # Nobody has read the question: it is asked again.
+                    del self.answers[target]  # The request was not read, so the probe is repeated.
             else:
                 if first:
                     self.answers[target], self.news = data[:8], True
@@ -114,7 +123,7 @@ class Finder:
 
 
 def listening(pids: list[int]) -> list[Target]:
-    """The TCP addresses on which these processes listen, by port; none where there is no /proc."""
+    """Return the TCP addresses on which these processes listen, sorted by port. Empty without /proc."""
     held = set()
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -134,5 +143,5 @@ def listening(pids: list[int]) -> list[Target]:
                     if address == "::1" and not any(packed):
                         found.append(
                             (socket.AF_INET, ("127.0.0.1", int(port, 16)))
-                        )  # IPv6 may be switched off.
+                        )  # IPv6 may be disabled.
     return sorted((one for one in found if one[1][1] != NODE_INSPECTOR), key=lambda one: one[1][1])

@@ -1,7 +1,10 @@
-"""How a follower learns which files its programs have touched. Standard library only.
+"""Detects which files a workload has modified, using inotify and /proc.
 
-Source: inotify(7), proc(5). inotify tells of each write once it is done, but of none through a mapping and not of all asynchronous
-ones: for those, /proc tells which files are open to them.
+inotify reports each write after it completes, but it misses writes through memory mappings and some
+asynchronous writes. For those, /proc shows which files are open or mapped for writing. This module uses only
+the standard library.
+
+Source: inotify(7), proc(5).
 """
 
 # ruff: noqa: PTH116, PTH123, PTH208
@@ -19,14 +22,18 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 OPEN, DOUBTED, WRITTEN, MAPPED = 1, 2, 3, 4
-"""How much speaks for a change. `OPEN`: believe its stamp. `DOUBTED`: unless that was young; look into a folder. Else: read it."""
+"""Suspicion levels: how likely it is that a path has changed.
+
+`OPEN`: trust the file's stamp. `SUSPECT`: trust it unless it was racy, and rescan a directory. `WRITTEN` and
+`MAPPED`: read the file.
+"""
 IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE, IN_OPEN = 0x2, 0x4, 0x8, 0x20
 IN_NAMES: Final = 0x40 | 0x80 | 0x100 | 0x200
 IN_Q_OVERFLOW, IN_IGNORED, IN_EXCL_UNLINK, IN_ISDIR = 0x4000, 0x8000, 0x4000000, 0x40000000
 EVENT: Final = struct.Struct("iIII")
 READ_BYTES: Final = 64 << 10
 READS_MAX: Final = 128
-"""In a row: who makes events faster than they are read has made too many."""
+"""The most consecutive reads. If events arrive faster than that, the whole tree is rescanned."""
 SHARED_AND_WRITABLE: Final = re.compile(rb" [r-]w[x-]s \S+ \S+ (\d+)")
 FLAGS: Final = re.compile(rb"flags:\s*(\d+)")
 TICK_S: Final = 0.02
@@ -35,14 +42,14 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Watch:
-    """inotify on the folders of a tree."""
+    """Watches the directories of a file tree with inotify."""
 
     def __init__(self) -> None:
         self.file: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self.blind = self.file < 0
-        """Whether the kernel has refused to watch something: then everything has to be looked at, each time."""
+        """Whether the kernel refused a watch, in which case every batch must scan the whole tree."""
         self.opened_at = time.monotonic()
-        """When a file was last seen to be opened."""
+        """The monotonic time of the last event for opening a file."""
         self._folders: dict[int, bytes] = {}
 
     def close(self) -> None:
@@ -50,7 +57,7 @@ class Watch:
             os.close(self.file)
 
     def add(self, path: bytes, folder: int) -> None:
-        """Watch this open folder, which is at `path` now."""
+        """Watch an open directory descriptor, and report its events under `path`."""
         mask = IN_MODIFY | IN_ATTRIB | IN_CLOSE_WRITE | IN_OPEN | IN_NAMES | IN_EXCL_UNLINK
         number = _libc.inotify_add_watch(self.file, b"/proc/self/fd/%d" % folder, mask)
         if number < 0:
@@ -59,7 +66,10 @@ class Watch:
             self._folders[number] = path
 
     def touched(self) -> Iterator[tuple[bytes, int]]:
-        """Paths, each with how much speaks for a change, since this was last asked. The root, if there were too many."""
+        """Yield each path that changed since the last call, with its suspicion level.
+
+        If events were lost, this yields the root (the empty path).
+        """
         if self.file < 0:
             return
         for _ in range(READS_MAX):
@@ -90,10 +100,14 @@ class Watch:
 
 
 def open_to_writes(pids: Iterable[int]) -> dict[int, int]:
-    """The inodes, of whatever disk, that the processes could change without a word, with how much speaks for it."""
+    """Return the inodes that these processes could modify without an inotify event.
+
+    Returns:
+        Inode number (on any file system) -> suspicion level.
+    """
     found: dict[int, int] = {}
     for pid in pids:
-        # What fails has ended, or was closed, meanwhile.
+        # An error means that the process exited or the file was closed meanwhile.
         with contextlib.suppress(OSError):
             for number in os.listdir(f"/proc/{pid}/fd"):
                 with contextlib.suppress(OSError):
@@ -103,14 +117,14 @@ def open_to_writes(pids: Iterable[int]) -> dict[int, int]:
                             flags = int(FLAGS.findall(info.read())[0], 8)
                         if flags & os.O_ACCMODE:
                             found[file.st_ino] = DOUBTED if flags & os.O_DIRECT else OPEN
-        # In this order, since a file is mapped first and closed then.
+        # Read the mappings after the descriptors, because a program maps a file and then closes it.
         with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
             found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
     return found
 
 
 def dates_mapped_writes(file: int) -> bool:
-    """Whether, on the disk of this empty file, the first write through a mapping after a sync changes a file's time."""
+    """Test whether the first mmap write after a sync updates ctime, using the empty scratch `file`."""
     os.write(file, b"0")
     with mmap.mmap(file, 1) as mapped:
         mapped[0] = 1

@@ -1,18 +1,21 @@
-"""Follows a SQLite database in WAL mode from outside its program, without SQLite. Standard library only.
+"""Tails the write-ahead log of a SQLite database from outside its program, without using SQLite.
 
-Source: sqlite.org/walformat.html and fileformat2.html. A database is its file with the committed frames of its WAL laid over it; the
-index (`-shm`) says where these end. Frames are lost only when the WAL starts anew, and one shared lock in the index, as readers take
-them, keeps that from happening unseen:
+A database's content is its file plus the committed frames of its WAL, and the WAL index (`-shm`) says where
+those end. Frames are lost only when the WAL restarts. Holding one shared lock in the index, as a reader does,
+prevents an unnoticed restart:
 
-| we hold | the program cannot | and we check that |
+| lock held | the program cannot | the tailer checks that |
 | --- | --- | --- |
-| a *slot* of readers, without a mark | start the WAL anew; it checkpoints freely | the WAL's salt is the same |
-| the *gate* (slot 0), once all is sent and checkpointed | checkpoint; it may start the WAL anew | the database's file is untouched |
-| nothing, for a moment, if it never pauses | | the WAL began anew once, and the end of the old one is still there |
+| a reader slot without a read mark | restart the WAL (it can checkpoint) | the WAL's salt is unchanged |
+| slot 0, once all is sent and checkpointed | checkpoint (it can restart) | the database file is unchanged |
+| none, briefly, if writes never pause | | the WAL restarted once and its old tail is intact |
 
-The locks make a loss rare, the checks find it: then `Lost` is raised, and the file is compared by hash. Nothing is written, the
-write lock is never taken and neither is any on the database itself: its program may close, replace or delete it, or change its
-journal, just as if it were alone.
+The locks make a loss rare, and the checks detect it: `WalPositionLostError` is raised, and the file is then
+compared by hash. The tailer never writes, never takes the write lock, and never locks the database file. The
+program can close, replace or delete the database, or change its journal mode, as if it were alone. This
+module uses only the standard library.
+
+Source: sqlite.org/walformat.html and sqlite.org/fileformat2.html.
 """
 
 from __future__ import annotations
@@ -38,36 +41,43 @@ GATE, SLOTS = 0, (4, 3, 2)
 NO_MARK: Final = 0xFFFFFFFF
 LOCK: Final = struct.Struct("hhqqi4x")
 LONG_FRAMES: Final = 800
-"""SQLite checkpoints after each commit from 1,000 frames on, until the WAL has started anew."""
+"""From 1,000 frames on, SQLite checkpoints after every commit until the WAL restarts."""
 UNLOCKED_S_MAX, SLOT_WAIT_S_MAX, POLL_S = 0.03, 0.1, 0.0005
 
 
 class Lost(Exception):
-    """It cannot be followed, or no longer."""
+    """The database's WAL cannot be tailed, or frames may have been missed."""
 
 
 class Head(NamedTuple):
-    """What the index says."""
+    """The fields of a SQLite WAL index (`-shm` file) that the tailer needs."""
 
     salt: bytes
     end: int
-    """The last committed frame."""
+    """The number of the last committed frame."""
     pages: int
     checkpointed: int
     marks: tuple[int, ...]
 
 
 def page_bytes(header: bytes) -> int:
-    """Of the database with this header."""
+    """Return the page size in bytes from a SQLite database header."""
     size = int.from_bytes(header[16:18])
     return 1 << 16 if size == 1 else size
 
 
 class Database:
-    """One that is followed. Whoever has its file as it is at any time from now on, even torn, gets all the rest by `committed`."""
+    """Tails the WAL of one SQLite database.
+
+    Any copy of the database file that is read after construction, even a torn one, becomes consistent by
+    applying the pages from `read_committed_pages`.
+    """
 
     def __init__(self, tree: Tree, path: bytes) -> None:
-        """Raises `Lost`, as everything here does, and `OSError`."""
+        """Open the database and lock a reader slot.
+
+        All methods raise `WalPositionLostError` and `OSError`.
+        """
         header = tree.sqlite_header(path)
         self.page_bytes = page_bytes(header)
         if header[VERSIONS] != WAL or not self.page_bytes or self.page_bytes % PAGE_BYTES:
@@ -88,14 +98,14 @@ class Database:
             self.close = opened.pop_all().close
 
     def look(self) -> Head:
-        """How far its program has committed."""
+        """Return the current WAL index header, after verifying that no frames were missed."""
         head = self._head()
         for name, inode in self._inodes.items():
             if (found := self._tree.stat(name)) is None or found.st_ino != inode:
                 raise Lost
         asked = LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, IN_USE_LOCK_AT, 1, 0)
         if LOCK.unpack(fcntl.fcntl(self._index, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_RDLCK:
-            raise Lost  # Nobody uses this index.
+            raise Lost  # No process has the database open.
         if self._held == GATE:
             if stamp_of(os.fstat(self.file)) != self._stamp:
                 raise Lost
@@ -106,7 +116,10 @@ class Database:
         return head
 
     def committed(self, head: Head) -> Iterator[tuple[int, bytes]]:
-        """Offset and content of each page that has changed up to there. What came before a `Lost` may be wrong."""
+        """Yield the file offset and content of each page committed since the last call, up to `head`.
+
+        If `WalPositionLostError` is raised, the pages yielded before it may be wrong.
+        """
         newest = {}
         for frame in range(self.done, head.end):
             page, salt = self._frame(frame)
@@ -124,13 +137,20 @@ class Database:
         self.done = head.end
 
     def from_file(self, pages: Iterable[int], size: int) -> Iterator[tuple[int, bytes]]:
-        """The same of pages that `make_way` names, as far as they lie within `size`."""
+        """Yield the offset and content of the given pages from the database file, up to `size` bytes.
+
+        This recovers the pages that `yield_to_checkpoint` reports as missed.
+        """
         for page in sorted(pages):
             if 0 < page * self.page_bytes <= size:
                 yield (page - 1) * self.page_bytes, self._page(self.file, (page - 1) * self.page_bytes)
 
     def make_way(self) -> set[int]:
-        """Change locks so that the program can do what it wants next. Returns pages whose frames were missed by that."""
+        """Switch locks so that the program can checkpoint or restart its WAL.
+
+        Returns:
+            The numbers of the pages whose frames were missed meanwhile.
+        """
         head = self.look()
         checkpoints, self._checkpointed = head.checkpointed > self._checkpointed, head.checkpointed
         if head.checkpointed == head.end == self.done:
@@ -140,7 +160,7 @@ class Database:
         elif self._held != GATE and checkpoints and self.done >= LONG_FRAMES:
             return self._let_start_anew()
         elif not self._held or head.marks[self._held] != NO_MARK:
-            # A mark that a reader has left would hold checkpoints back; they wipe it once nobody has that slot.
+            # A stale read mark would block checkpoints. SQLite clears it once nobody holds that slot.
             for slot in sorted(SLOTS, key=lambda slot: -head.marks[slot]):
                 if slot != self._held and self._lock(slot, fcntl.F_RDLCK):
                     self._change_to(slot)
@@ -148,7 +168,7 @@ class Database:
         return set()
 
     def _change_to(self, slot: int) -> None:
-        """Both locks are ours now, so that what the old one promised can be checked a last time."""
+        """Release one of the two held locks, after checking the old lock's guarantee a last time."""
         assert self._held is not None
         if self.look().end == self.done or slot != GATE:
             slot, self._held = self._held, slot
@@ -169,7 +189,7 @@ class Database:
             frame += 1
         once = int.from_bytes(salt[:4]) == (int.from_bytes(self._salt[:4]) + 1) & 0xFFFFFFFF
         cut_off = not found[1] and os.fstat(self._wal).st_size != self._offset(frame)
-        # The new frames overwrite the old ones from the beginning: as long as our last one is there, so are those behind it.
+        # New frames overwrite old ones from the start. If the last sent frame is intact, so are later ones.
         if not once or cut_off or self._frame(self.done - 1)[1] != self._salt:
             raise Lost
         self._salt, self.done, self._checkpointed = salt, 0, 0
@@ -184,7 +204,10 @@ class Database:
         self._held = SLOTS[0]
 
     def _lock(self, slot: int, kind: int) -> bool:
-        """A lock of the open file, not of the process: that would end when any descriptor of the file is closed."""
+        """Try to set an OFD lock on a slot.
+
+        A POSIX lock would be lost when any descriptor of the file closes.
+        """
         try:
             fcntl.fcntl(
                 self._index, fcntl.F_OFD_SETLK, LOCK.pack(kind, os.SEEK_SET, READ_LOCKS_AT + slot, 1, 0)
@@ -194,7 +217,7 @@ class Database:
         return True
 
     def _head(self) -> Head:
-        """It is there twice, each with its sum, since it may be read while it is written."""
+        """Read the index header. It is stored twice with checksums, since it can be read during a write."""
         index = os.pread(self._index, INDEX_BYTES, 0).ljust(INDEX_BYTES, b"\0")
         for at in (0, COPY_BYTES):
             words = struct.unpack_from("=12I", index, at)
@@ -211,7 +234,7 @@ class Database:
         return WAL_HEADER_BYTES + frame * (FRAME_HEADER_BYTES + self.page_bytes)
 
     def _frame(self, frame: int) -> tuple[int, bytes]:
-        """Its page and salt; none beyond the end of the file."""
+        """Return a frame's page number and salt. The salt is empty beyond the end of the file."""
         header = os.pread(self._wal, FRAME_HEADER_BYTES, self._offset(frame))
         return int.from_bytes(header[:4]), header[8:16] if len(header) == FRAME_HEADER_BYTES else b""
 

@@ -1,9 +1,11 @@
-"""What every execution environment has to do, as checks that any author can run on a program of their own.
+"""The conformance suite for execution environments, which authors can run against their own server.
 
-    python -m colla.environments.conformance PROGRAM [ARGUMENT ...]      (or: colla environment check PROGRAM ...)
+    python -m colla.environments.conformance PROGRAM [ARGUMENT ...]
+    colla environment check PROGRAM [ARGUMENT ...]
 
-The program is started as a node starts it, asked through the environment protocol alone, killed and started again.
-Each check states the rule that it holds; what an environment does not claim to do (`capabilities`) is not asked of it.
+The suite starts the program as a node would, uses only the environment protocol, and kills and restarts the
+program. Each check states the rule that it verifies. Checks for capabilities that the environment does not
+declare are skipped.
 """
 
 from colla.environments.conformance.checks import CHECKS, Check, NotHere, Outcome, run_check, run_checks

@@ -1,7 +1,9 @@
-"""`python -m colla.environments.conformance [--artifact DIR] [--config JSON] PROGRAM [ARGUMENT ...]`.
+"""Runs the conformance suite against an environment program and prints one line per rule.
 
-Checks an environment program and prints one line per rule. Exits with 0 when none failed, 1 when one did, 2 when the
-program is no environment at all, 64 when the service to try it with is not right.
+    python -m colla.environments.conformance [--artifact DIR] [--config JSON] PROGRAM [ARGUMENT ...]
+
+The exit code is 0 if no check failed, 1 if one failed, 2 if the program is not an environment, and 64 if the
+sample service is invalid.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ SHOWN = {"passed": "ok", "failed": "FAILED", "not here": "–"}
 
 
 class BadSample(Exception):
-    """The service to try the environment with is not right, and why."""
+    """The sample service given with `--artifact` and `--config` is invalid."""
 
 
 def show(outcome: Outcome, as_json: bool) -> None:
-    """One line, or two when there is something to say."""
+    """Print a check's result as JSON or as one line of text, with the reason on a second line."""
     if as_json:
         print(msgspec.json.encode(outcome).decode(), flush=True)
         return
@@ -42,7 +44,7 @@ def show(outcome: Outcome, as_json: bool) -> None:
 
 
 async def check(program: Sequence[str], sample: Sample | None, as_json: bool) -> int:
-    """Run all checks; the exit code."""
+    """Run all checks, print their results, and return 1 if any failed or 0 otherwise."""
     counts = dict.fromkeys(SHOWN, 0)
     began_s = time.monotonic()
     async for outcome in run_checks(lambda base: Subject(tuple(program), base, sample)):
@@ -50,19 +52,23 @@ async def check(program: Sequence[str], sample: Sample | None, as_json: bool) ->
         show(outcome, as_json)
     if not as_json:
         took = time.monotonic() - began_s
-        told = f"{counts['passed']} rules hold, {counts['failed']} do not, {counts['not here']} do not apply"
+        told = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not here']} skipped"
         print(f"{told} ({took:.0f} s).")
     return 1 if counts["failed"] else 0
 
 
 def sample_of(folder: Path | None, config: str) -> Sample | None:
-    """The service to try the environment with. Raises `BadSample`."""
+    """Build the sample service from `--artifact` and `--config`, or return None if neither is given.
+
+    Raises:
+        InvalidSampleError: The directory is missing, or `config` is not a valid specification.
+    """
     if folder is None:
         if config:
-            raise BadSample("--config belongs to a service: give its folder, too, with --artifact")
+            raise BadSample("--config requires --artifact with the service's directory")
         return None
     if not folder.is_dir():
-        raise BadSample(f"--artifact: there is no folder {folder}")
+        raise BadSample(f"--artifact: {folder} is not a directory")
     try:
         wanted: dict[str, Any] = msgspec.json.decode(config or "{}", type=dict[str, Any])
         attributes = {
@@ -71,38 +77,38 @@ def sample_of(folder: Path | None, config: str) -> Sample | None:
         }
         for name in wanted:
             if name not in attributes:
-                raise BadSample(f"--config: {name!r} is nothing that a service may say there")
+                raise BadSample(f"--config: {name!r} is not a field of a service specification")
         specification = from_public({"name": "", "environment": ""} | wanted, Specification)
     except msgspec.DecodeError as error:
-        raise BadSample(f"--config is not right: {error}") from None
+        raise BadSample(f"--config is invalid: {error}") from None
     return Sample(
         folder.resolve(), {attributes[name]: getattr(specification, attributes[name]) for name in wanted}
     )
 
 
 def whole_command(words: Sequence[str]) -> tuple[str, ...]:
-    """The command with whole paths: a node starts programs in a working folder of its own."""
+    """Return the command with absolute paths, because a node starts it in another working directory."""
     program = shutil.which(words[0]) or words[0]
     rest = (str(Path(word).resolve()) if Path(word).exists() else word for word in words[1:])
     return (str(Path(program).absolute()) if Path(program).exists() else program, *rest)
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command; returns its exit code."""
+    """Parse the command line, run the conformance suite, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m colla.environments.conformance",
-        description="Check that a program is an execution environment: it is started, asked, killed and started again.",
+        description="Check that a program implements the environment protocol. The program is started, called, killed and restarted.",
     )
     parser.add_argument(
         "--artifact",
         type=Path,
-        help="the folder of a service that the environment can run: it answers / with 200 and what is not there with 404",
+        help="directory of a service that the environment can run; it must return 200 for / and 404 for unknown paths",
     )
     parser.add_argument(
-        "--config", default="", help='the rest of its specification, as {"command": ["./app"], "env": {}}'
+        "--config", default="", help='other fields of the service specification, such as {"command": ["./app"], "env": {}}'
     )
-    parser.add_argument("--json", action="store_true", help="one line of JSON per rule")
-    parser.add_argument("program", help="the environment's program")
+    parser.add_argument("--json", action="store_true", help="print one line of JSON per rule")
+    parser.add_argument("program", help="the environment server to check")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments, without --runtime")
     options = parser.parse_args(arguments)
     try:

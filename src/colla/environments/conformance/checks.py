@@ -1,6 +1,7 @@
-"""What every execution environment has to do: each check states the rule that it holds, as its docstring.
+"""The conformance checks for execution environments. Each check's docstring states the rule it verifies.
 
-A check is asked of an environment only if it claims the `capability`. Checks that are `alone` end the program, and each gets one of its own.
+A check with a `capability` runs only if the environment declares it. An `isolated` check terminates the
+environment server, so it gets a server of its own.
 """
 
 from __future__ import annotations
@@ -48,11 +49,14 @@ Body = Callable[[Subject], Awaitable[None]]
 
 
 class NotHere(Exception):
-    """The environment does not claim this, or it cannot be tried here: the check says nothing about it."""
+    """The check does not apply to this environment or cannot run on this node, so it is skipped."""
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One rule. Checks that are `alone` end the program, and each gets one of its own."""
+    """One rule of the environment protocol and the function that verifies it.
+
+    An `isolated` check terminates the environment server and therefore runs against its own.
+    """
 
     name: str
     rule: str
@@ -62,7 +66,7 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """How one check ended; `why` tells what went wrong, or why it says nothing."""
+    """The result of one conformance check. `why` explains a failure or a skip."""
 
     name: str
     rule: str
@@ -74,7 +78,12 @@ CHECKS: Final[list[Check]] = []
 
 
 def rule(capability: str = "", *, alone: bool = False) -> Callable[[Body], Body]:
-    """Adds a check. `capability` is what an environment must claim for it to be asked."""
+    """Return a decorator that registers a check, using the function's docstring as its rule.
+
+    Args:
+        capability: The capability that an environment must declare for the check to run.
+        isolated: Whether the check needs an environment server of its own.
+    """
 
     def add(body: Body) -> Body:
         CHECKS.append(Check(body.__name__, " ".join((body.__doc__ or "").split()), body, capability, alone))
@@ -84,64 +93,68 @@ def rule(capability: str = "", *, alone: bool = False) -> Callable[[Body], Body]
 
 
 def expect(found: object, wanted: object, what: str) -> None:
-    """Raise `AssertionError` that says what differs."""
+    """Raise an `AssertionError` that names `what` unless the two values are equal."""
     if found != wanted:
-        raise AssertionError(f"{what}: {found!r} instead of {wanted!r}")
+        raise AssertionError(f"{what}: expected {wanted!r}, got {found!r}")
 
 
 def require(true: object, what: str) -> None:
-    """Raise `AssertionError(what)` unless it is true."""
+    """Raise `AssertionError(what)` unless the condition is true."""
     if not true:
         raise AssertionError(what)
 
 
 async def refused(asked: Awaitable[object], code: str) -> EnvironmentFault:
-    """The fault that the call ends with. Raises `AssertionError` when it succeeds, or has another code."""
+    """Await a call that must fail with the error `code`, and return the error.
+
+    Raises:
+        AssertionError: The call succeeded, or its error has another code or no message.
+    """
     try:
         answer = await asked
     except EnvironmentFault as error:
-        expect(error.code, code, f"the code of the refusal ({error.message})")
-        require(error.message, f"the refusal {code} has no message for people")
+        expect(error.code, code, f"the error code ({error.message})")
+        require(error.message, f"the error {code} has no message")
         return error
-    raise AssertionError(f"it answered {answer!r} instead of refusing with {code}")
+    raise AssertionError(f"expected the error {code}, got {answer!r}")
 
 
-# -- how it introduces itself, and speaks HTTP ----------------------------------------------------------------
+# -- handshake and HTTP --
 
 
 @rule()
 async def handshake(subject: Subject) -> None:
-    """It prints one handshake, keeps the same in program.json while it lives, and serves the socket that this names."""
+    """The server prints one handshake, stores it in program.json while it runs, and serves its socket."""
     told = subject.handshake
-    require(told.colla_environment >= PROTOCOL_VERSION, f"it speaks version {told.colla_environment}")
+    require(told.colla_environment >= PROTOCOL_VERSION, f"the server speaks protocol version {told.colla_environment}")
     expect(told.kind, subject.client.info.kind, "the kind in the handshake")
-    require(Path(told.socket).is_absolute(), f"{told.socket} is no absolute path")
+    require(Path(told.socket).is_absolute(), f"{told.socket} is not an absolute path")
     os.kill(told.pid, 0)
 
 
 @rule()
 async def info(subject: Subject) -> None:
-    """Its info has a common version, claims only capabilities that exist, and names the limits that it really enforces."""
+    """The info lists a supported protocol version, known capabilities only, and a configuration schema."""
     _, _, raw = await subject.ask("GET", "/v1/info")
     told = msgspec.json.decode(raw, type=EnvironmentInfo)
     require(PROTOCOL_VERSION in told.protocol_versions, f"no common version in {told.protocol_versions}")
     require(told.kind and told.version and told.instance, "kind, version or instance is empty")
     unknown = [name for name in told.capabilities if name not in CAPABILITIES and not name.startswith("x-")]
-    require(not unknown, f"no capabilities of the protocol (begin your own with x-): {', '.join(unknown)}")
-    require(told.artifact_kinds, "it names no artifact kinds")
+    require(not unknown, f"unknown capabilities (prefix custom ones with x-): {', '.join(unknown)}")
+    require(told.artifact_kinds, "the info lists no artifact kinds")
     expect(told.config_schema.get("type"), "object", "the type of the configuration's schema")
 
 
 @rule()
 async def health(subject: Subject) -> None:
-    """It says that it is healthy."""
+    """The server reports that it is healthy."""
     told = await subject.client.health()
-    require(told.healthy, f"it says that it is not: {told.message}")
+    require(told.healthy, f"the server reports that it is unhealthy: {told.message}")
 
 
 @rule()
 async def private(subject: Subject) -> None:
-    """Nobody but its owner can reach its socket, the replicas' sockets or the folder in which they are."""
+    """Only the owner can access the server's socket, the replicas' sockets and the runtime directory."""
     spec = subject.spec()
     await subject.ready(spec)
     paths = [subject.runtime, Path(subject.handshake.socket)]
@@ -150,13 +163,15 @@ async def private(subject: Subject) -> None:
     for path in paths:
         open_to = stat.S_IMODE(path.stat().st_mode) & 0o077
         folder = stat.S_IMODE(path.parent.stat().st_mode) & 0o077
-        require(not open_to or not folder, f"{path} is open to others ({oct(open_to)})")
+        require(not open_to or not folder, f"{path} is accessible to other users ({oct(open_to)})")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
 async def json_everywhere(subject: Subject) -> None:
-    """Answers are application/json, streams application/x-ndjson, and errors a Problem with code and message."""
+    """Responses are application/json, streams are application/x-ndjson, and errors have a code and
+    message.
+    """
     for path in ("/v1/info", "/v3/health", "/v3/replicas"):
         status, kind, _ = await subject.ask("GET", path)
         expect((status, kind), (200, "application/json"), f"GET {path}")
@@ -171,23 +186,23 @@ async def json_everywhere(subject: Subject) -> None:
         status, kind, raw = await subject.ask(method, path, body)
         expect((status, kind), (wanted, "application/json"), f"{method} {path} with {body!r}")
         problem = msgspec.json.decode(raw, type=Problem)
-        require(problem.code and problem.message, f"{method} {path}: a problem without code or message")
+        require(problem.code and problem.message, f"{method} {path}: the error has no code or no message")
 
 
 @rule()
 async def bounded_bodies(subject: Subject) -> None:
-    """A body above 1 MiB is refused, without being kept."""
+    """A request body larger than 1 MiB is rejected without being buffered."""
     body = b'{"spec": "' + b"x" * (BODY_BYTES_MAX + 1) + b'"}'
     try:
         status, _, _ = await subject.ask("POST", "/v3/replicas", body)
     except OSError:
-        return  # It hung up while the body came, which refuses it as well.
-    require(status in (400, 413), f"it answered {status}")
+        return  # Closing the connection during the upload is also a rejection.
+    require(status in (400, 413), f"the server responded with status {status}")
 
 
 @rule()
 async def newer_fields(subject: Subject) -> None:
-    """Fields that it does not know are ignored: they are what a newer agent says."""
+    """Unknown fields, such as those from a newer agent, are ignored."""
     spec = subject.spec()
     asked = to_public({"spec": spec, "allow_unsandboxed": True})
     asked["from_the_future"] = asked["spec"]["from_the_future"] = {"a": 1}
@@ -198,7 +213,7 @@ async def newer_fields(subject: Subject) -> None:
 
 @rule()
 async def what_is_not_claimed(subject: Subject) -> None:
-    """A call whose capability it does not claim is refused as not supported or unknown, or answered; it never breaks it."""
+    """A call that needs an undeclared capability succeeds or is rejected cleanly, and the server survives."""
     claimed = subject.client.info.capabilities
     for call in CALLS.values():
         if call.capability and call.capability not in claimed:
@@ -207,13 +222,13 @@ async def what_is_not_claimed(subject: Subject) -> None:
             if status >= 400:
                 code = msgspec.json.decode(raw, type=Problem).code
                 allowed = ("not_supported", "call_unknown", "replica_unknown", "body_malformed")
-                require(code in allowed, f"{call.name} is refused with {code}, not with not_supported")
-    require((await subject.client.health()).healthy, "it is not healthy any more")
+                require(code in allowed, f"{call.name} failed with {code} instead of not_supported")
+    require((await subject.client.health()).healthy, "the server is no longer healthy")
 
 
 @rule()
 async def one_program_per_folder(subject: Subject) -> None:
-    """A second program in the same runtime folder ends by itself with an error, and the first one goes on."""
+    """A second server in the same runtime directory exits with an error, and the first keeps running."""
     instance = subject.client.info.instance
     second = await asyncio.create_subprocess_exec(
         *subject.program,
@@ -229,16 +244,16 @@ async def one_program_per_folder(subject: Subject) -> None:
     except TimeoutError:
         second.kill()
         await second.wait()
-        raise AssertionError("the second program goes on beside the first") from None
-    require(code != 0, "the second program says that all went well")
+        raise AssertionError("the second server keeps running beside the first") from None
+    require(code != 0, "the second server exited with code 0")
     other = await subject.another_client()
-    expect(other.info.instance, instance, "the instance that answers")
+    expect(other.info.instance, instance, "the instance that responds")
     await other.detach()
 
 
 @rule()
 async def consent(subject: Subject) -> None:
-    """An environment without isolation says so, and starts nothing unless the owner of the computer agreed."""
+    """An environment without isolation declares that, and starts nothing without the node owner's consent."""
     told = subject.client.info
     expect(bool(told.needs_consent), told.isolation == "none", "whether it asks for the owner's consent")
     if told.needs_consent:
@@ -248,18 +263,18 @@ async def consent(subject: Subject) -> None:
         await client.detach()
 
 
-# -- the life of a replica ------------------------------------------------------------------------------------
+# -- replica lifecycle --
 
 
 NOWHERE: Final = "/for/the/check/nothing"
-"""A page and a program that there are not, so that the checks need none of the sample."""
+"""A path that exists neither as a page nor as a program, so that checks work with any sample."""
 START_TIMES = 3.0
-"""A start period of so many usual starts is enough to answer at least once."""
+"""A start period of this many normal start times is enough for at least one response."""
 
 
 @rule("prepare")
 async def prepare(subject: Subject) -> None:
-    """Preparing tells its progress, ends with `done`, and may be repeated."""
+    """Preparing an artifact reports progress, ends with `done`, and can be repeated."""
     for _ in range(2):
         last = await subject.client.prepare(subject.sample.folder)
         require(last.done, f"the last line of progress is {last}")
@@ -267,7 +282,7 @@ async def prepare(subject: Subject) -> None:
 
 @rule()
 async def start_answer_stop(subject: Subject) -> None:
-    """A started replica becomes ready, answers on its endpoint, and leaves nothing behind when it is stopped."""
+    """A started replica becomes ready, responds on its endpoint, and leaves nothing behind when stopped."""
     spec = subject.spec()
     endpoint = await subject.ready(spec)
     status, _ = await subject.get(endpoint)
@@ -279,9 +294,9 @@ async def start_answer_stop(subject: Subject) -> None:
     require(seen.ready_at is not None and seen.ready_at >= seen.started_at, "it was ready before its start")
     stopped = await subject.client.stop(spec.replica_id, 5.0)
     require(stopped.exit is not None and stopped.phase == "exited", f"its phase is {stopped.phase}")
-    expect(stopped.exit and stopped.exit.reason, "stopped", "the reason of its end")
+    expect(stopped.exit and stopped.exit.reason, "stopped", "its exit reason")
     expect((await subject.event(spec.replica, ReplicaExited)).exit, stopped.exit, "the event's exit")
-    require(await subject.is_silent(endpoint), "it still answers")
+    require(await subject.is_silent(endpoint), "the stopped replica still responds")
     if isinstance(endpoint, UnixEndpoint):
         require(not await asyncio.to_thread(Path(endpoint.path).exists), f"{endpoint.path} is still there")
     await subject.client.delete(spec.replica_id)
@@ -289,13 +304,13 @@ async def start_answer_stop(subject: Subject) -> None:
 
 @rule()
 async def start_is_idempotent(subject: Subject) -> None:
-    """Starting the same replica again, also at the same time or after its end, gives the same answer and one replica."""
+    """Starting the same replica again, concurrently or after its exit, returns the same single replica."""
     spec = subject.spec()
     first, second = await asyncio.gather(subject.client.start(spec), subject.client.start(spec))
-    expect(second, first, "the second answer")
+    expect(second, first, "the second response")
     await subject.ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
-    expect(await subject.client.start(spec), first, "the answer after its end")
+    expect(await subject.client.start(spec), first, "the response after its exit")
     started = [event for event in subject.events if event.replica == spec.replica]
     expect(sum(isinstance(event, ReplicaStarted) for event in started), 1, "how often it started")
     expect((await subject.status(spec)).phase, "exited", "its phase")
@@ -304,18 +319,18 @@ async def start_is_idempotent(subject: Subject) -> None:
 
 @rule()
 async def another_specification(subject: Subject) -> None:
-    """The same id with another specification is refused with `replica_differs`."""
+    """Starting the same replica ID with another specification fails with `replica_differs`."""
     spec = subject.spec()
     await subject.ready(spec)
     other = msgspec.structs.replace(subject.spec(name="another"), replica=spec.replica)
     error = await refused(subject.client.start(other), "replica_differs")
-    require(not error.retryable, "it says that the same may succeed later")
+    require(not error.retryable, "the error is marked as retryable")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
 async def bad_specifications(subject: Subject) -> None:
-    """Specifications that make no sense are refused by a code, and nothing is started."""
+    """An invalid specification is rejected with a specific error code, and nothing is started."""
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"replica": "xyz"}, "replica_malformed"),
         ({"replica": "A" * 32}, "replica_malformed"),
@@ -334,7 +349,7 @@ async def bad_specifications(subject: Subject) -> None:
 
 @rule()
 async def unknown_replica(subject: Subject) -> None:
-    """Whatever is asked about a replica that it does not know is refused with `replica_unknown`."""
+    """Calls about an unknown replica fail with `replica_unknown`."""
     nobody = ReplicaId(secrets.token_bytes(16))
     client = subject.client
     await refused(client.inspect(nobody), "replica_unknown")
@@ -346,7 +361,7 @@ async def unknown_replica(subject: Subject) -> None:
 
 @rule()
 async def recover_by_handle(subject: Subject) -> None:
-    """The handle finds the replica again; another handle does not."""
+    """A replica can be recovered with its handle, but not with another handle."""
     spec = subject.spec()
     started = await subject.client.start(spec)
     expect(await subject.client.recover(spec.replica_id, started.handle), started, "what was recovered")
@@ -356,32 +371,32 @@ async def recover_by_handle(subject: Subject) -> None:
 
 @rule()
 async def delete_forgets(subject: Subject) -> None:
-    """Deleting ends a running replica and forgets it; it may be repeated."""
+    """Deleting a running replica stops it and removes it from the list. Deletion can be repeated."""
     spec = subject.spec()
     endpoint = await subject.ready(spec)
     require(spec.replica in await subject.listed(), "it is not listed while it runs")
     await subject.client.delete(spec.replica_id)
     require(spec.replica not in await subject.listed(), "it is listed after its deletion")
-    require(await subject.is_silent(endpoint), "it still answers")
+    require(await subject.is_silent(endpoint), "the deleted replica still responds")
     await refused(subject.client.inspect(spec.replica_id), "replica_unknown")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
 async def replicas_are_apart(subject: Subject) -> None:
-    """Two replicas answer on endpoints of their own, and the end of one leaves the other alone."""
+    """Two replicas have separate endpoints, and stopping one does not affect the other."""
     specs = [subject.spec() for _ in range(2)]
     endpoints = [await subject.ready(spec) for spec in specs]
     require(endpoints[0] != endpoints[1], "both have the same endpoint")
     await subject.client.stop(specs[0].replica_id, 5.0)
-    expect((await subject.get(endpoints[1]))[0], 200, "the answer of the other one")
+    expect((await subject.get(endpoints[1]))[0], 200, "the status from the other replica")
     for spec in specs:
         await subject.client.delete(spec.replica_id)
 
 
 @rule()
 async def wait(subject: Subject) -> None:
-    """Waiting answers when the replica ends, or when the time is over."""
+    """Waiting returns when the replica exits or the timeout expires."""
     spec = subject.spec()
     await subject.ready(spec)
     expect((await subject.client.wait(spec.replica_id, 0.01)).phase, "ready", "its phase")
@@ -393,40 +408,40 @@ async def wait(subject: Subject) -> None:
 
 @rule()
 async def start_period(subject: Subject) -> None:
-    """A replica whose health check does not succeed within its start period ends with `never_listened`."""
+    """A replica that is not healthy within its start period exits with `never_listened`."""
     usual = subject.spec()
     await subject.client.start(usual)
     usual_s = (await subject.event(usual.replica, ReplicaReady)).start_to_ready_s
     await subject.client.delete(usual.replica_id)
     period_s = max(1.5, START_TIMES * usual_s)
     for longer in (1, 4, 16):
-        # On a busy computer the program may need longer than before until it answers at all.
+        # On a busy machine, the program may take longer than before to respond at all.
         health = HealthCheck(path=NOWHERE, start_period_s=longer * period_s, timeout_s=0.5)
         spec = subject.spec(health=health)
         await subject.client.start(spec)
         ended = (await subject.event(spec.replica, ReplicaExited)).exit
-        expect(ended.reason, "never_listened", f"the reason of its end ({ended.message})")
+        expect(ended.reason, "never_listened", f"its exit reason ({ended.message})")
         expect((await subject.status(spec)).ready_at, None, "when it was ready")
         await subject.client.delete(spec.replica_id)
         if "404" in ended.message:
             return
-    raise AssertionError(f"the message does not tell what was answered: {ended.message}")
+    raise AssertionError(f"the exit message does not mention the response status: {ended.message}")
 
 
 @rule()
 async def limits_that_hold(subject: Subject) -> None:
-    """It claims for a replica only limits that were asked for and that it enforces on this computer."""
+    """A replica's status lists only limits that were requested and that this node enforces."""
     spec = subject.spec(limits=Limits(memory_bytes=512 << 20, processes=200))
     await subject.client.start(spec)
     claimed = (await subject.status(spec)).limits_enforced
     possible = [name for name in subject.client.info.limits_enforced if name != "cpus"]
-    require(set(claimed) <= set(possible), f"it claims {claimed}, of which {possible} are possible")
+    require(set(claimed) <= set(possible), f"the status lists {claimed}, but only {possible} can be enforced")
     await subject.client.delete(spec.replica_id)
 
 
 @rule()
 async def labels(subject: Subject) -> None:
-    """Each replica is listed with the labels that it was started with, whatever they say."""
+    """Each replica is listed with the exact labels that it was started with."""
     spec = subject.spec(labels={"version": "3", "of": 'café "\n'})
     await subject.client.start(spec)
     expect((await subject.listed())[spec.replica].labels, spec.labels, "its labels")
@@ -435,8 +450,11 @@ async def labels(subject: Subject) -> None:
 
 @rule("capture")
 async def follow(subject: Subject) -> None:
-    """A program that keeps data starts only once they are laid, also from files that lie ready. Its follower answers marks, compares by hash with whoever comes
-    anew, and says when the program has ended. The folder outlives the replica, and goes only if that is asked for."""
+    """A stateful program starts only after its volume is materialized, also from staged files.
+
+    Its capture sidecar acknowledges flush barriers, compares by hash after a reconnect, and reports the
+    program's exit. The volume directory outlives the replica unless its deletion is requested.
+    """
     kept, note = subject.base / "kept", b"data/note"
     (kept / READY.decode()).mkdir(mode=0o700, parents=True)
     (kept / READY.decode() / ready_name(note)).write_bytes(b"here")
@@ -450,66 +468,66 @@ async def follow(subject: Subject) -> None:
         with closing(node):
             await asyncio.to_thread(node.connect, socket, ready=not asked)
             await subject.event(spec.replica, ReplicaReady)
-            expect(await asyncio.to_thread(node.mark), "", "the problem of a mark")
-            expect(node.pages_bytes, 4, "bytes that have changed, those that were laid included")
+            expect(await asyncio.to_thread(node.mark), "", "the error of a flush barrier")
+            expect(node.pages_bytes, 4, "the changed bytes, including the initial content")
         node.contents[note][:] = b"lost"
         with closing(node):
             await asyncio.to_thread(node.connect, socket)
             await asyncio.gather(
                 asyncio.to_thread(node.hear_until, Ended), subject.client.stop(spec.replica_id, 5.0)
             )
-        expect(node.contents.get(note), b"here", "what it has sent to a node that had something else")
+        expect(node.contents.get(note), b"here", "the content sent to a node that had different content")
         await refused(subject.client.follow(spec.replica_id), "not_running")
         await subject.client.delete(spec.replica_id, data=asked)
-        expect(kept.exists(), not asked, "whether the folder is left")
+        expect(kept.exists(), not asked, "whether the volume directory still exists")
 
 
 @rule("freeze")
 async def freeze(subject: Subject) -> None:
-    """A program that is held still answers nobody, and goes on when the caller hangs up or the time is over."""
+    """A frozen program does not respond, and resumes when the caller disconnects or the time is up."""
     spec = subject.spec()
     endpoint = await subject.ready(spec)
     async with aclosing(subject.client.freeze(spec.replica_id, 1.0)) as told:
-        require((await anext(told)).still, "it does not say that its program is still")
+        require((await anext(told)).still, "the server does not report the program as frozen")
         asking = asyncio.create_task(subject.get(endpoint))
         done, _ = await asyncio.wait([asking], timeout=STILL_S)
-        require(not done, "its program answers while it is held still")
-    expect((await asking)[0], 200, "its answer afterwards")
+        require(not done, "the program responds while it is frozen")
+    expect((await asking)[0], 200, "its response after the thaw")
     expect(
         [line.still async for line in subject.client.freeze(spec.replica_id, STILL_S)],
         [True, False],
-        "what it tells",
+        "the reported freeze states",
     )
-    expect((await subject.get(endpoint))[0], 200, "its answer once the time is over")
+    expect((await subject.get(endpoint))[0], 200, "its response after the freeze expired")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("stats")
 async def stats(subject: Subject) -> None:
-    """What a running replica uses is above zero."""
+    """The reported resource usage of a running replica is greater than zero."""
     spec = subject.spec()
     await subject.ready(spec)
     told = await subject.client.stats(spec.replica_id)
-    expect(told.replica, spec.replica, "whose figures these are")
-    require((told.memory_bytes or 1) > 0 and (told.processes or 1) > 0, f"it uses nothing: {told}")
+    expect(told.replica, spec.replica, "the replica in the statistics")
+    require((told.memory_bytes or 1) > 0 and (told.processes or 1) > 0, f"the reported usage is zero: {told}")
     await subject.client.delete(spec.replica_id)
     await refused(subject.client.stats(spec.replica_id), "replica_unknown")
 
 
 @rule("signal")
 async def signals(subject: Subject) -> None:
-    """SIGTERM ends a replica, and SIGHUP to one that is unknown is refused."""
+    """SIGTERM terminates a replica, and a signal to an unknown replica is rejected."""
     spec = subject.spec()
     await subject.ready(spec)
     await subject.client.signal(spec.replica_id, "SIGTERM")
     ended = await subject.client.wait(spec.replica_id, 10.0)
     if ended.phase != "exited":
-        raise NotHere("the sample does not end by SIGTERM")
+        raise NotHere("the sample service does not exit on SIGTERM")
     await subject.client.delete(spec.replica_id)
     await refused(subject.client.signal(spec.replica_id, "SIGHUP"), "replica_unknown")
 
 
-# -- what runs beside a program, and what it is given ---------------------------------------------------------
+# -- exec, health commands and secrets --
 
 
 START_PERIOD_S: Final = 1.5
@@ -518,17 +536,17 @@ STILL_S: Final = 0.2
 
 @rule("exec")
 async def commands(subject: Subject) -> None:
-    """A command that cannot be run is refused or ends with a code other than 0, and the replica goes on."""
+    """A command that cannot run is rejected or exits with a nonzero code, and the replica keeps running."""
     spec = subject.spec()
     await subject.ready(spec)
     try:
         outputs = await _outputs(subject, spec.replica_id)
     except EnvironmentFault as error:
-        require(error.message, "the refusal has no message for people")
+        require(error.message, "the error has no message")
     else:
         codes = [output.code for output in outputs]
-        require(codes and codes[-1], f"it did not end with a code other than 0, but so: {outputs[-1:]}")
-        require(not any(code is not None for code in codes[:-1]), f"it ended more than once: {codes}")
+        require(codes and codes[-1], f"expected a nonzero exit code, got {outputs[-1:]}")
+        require(not any(code is not None for code in codes[:-1]), f"the command reported more than one exit code: {codes}")
     expect((await subject.status(spec)).phase, "ready", "the phase of the replica after that")
     await subject.client.delete(spec.replica_id)
     await refused(_outputs(subject, spec.replica_id), "replica_unknown")
@@ -541,31 +559,31 @@ async def _outputs(subject: Subject, replica: ReplicaId) -> list[ExecOutput]:
 
 @rule("check_command")
 async def command_that_checks(subject: Subject) -> None:
-    """A replica whose command that checks its health never succeeds ends with `never_listened`."""
+    """A replica whose health check command never succeeds exits with `never_listened`."""
     spec = subject.spec(health=HealthCheck(command=(NOWHERE,), start_period_s=START_PERIOD_S, timeout_s=0.5))
     await subject.client.start(spec)
     ended = (await subject.event(spec.replica, ReplicaExited)).exit
-    expect(ended.reason, "never_listened", f"the reason of its end ({ended.message})")
+    expect(ended.reason, "never_listened", f"its exit reason ({ended.message})")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("secrets")
 async def secrets_stay_secret(subject: Subject) -> None:
-    """A secret is in no file of the environment and in no command line, unless it says beforehand who keeps it."""
+    """Secrets appear in no file and no command line, unless the environment declares `secrets_on_disk`."""
     if kept := subject.client.info.secrets_kept:
-        raise NotHere(f"it says so: {kept}")
+        raise NotHere(f"the environment declares that {kept}")
     secret = secrets.token_hex(16)
     spec = subject.spec(secrets={"COLLA_CHECK_SECRET": secret})
     await subject.ready(spec)
     expect(list(_files_with(subject.base, secret)), [], "files with the secret")
     shown = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
-    require(not any(secret in word for words in shown for word in words), "it is in a command line")
+    require(not any(secret in word for words in shown for word in words), "the secret appears in a command line")
     await subject.client.delete(spec.replica_id)
 
 
 def _files_with(folder: Path, secret: str) -> Iterator[str]:
     for path in sorted(folder.rglob("*")):
-        with suppress(FileNotFoundError):  # What was there a moment ago may be gone.
+        with suppress(FileNotFoundError):  # The file may have been deleted meanwhile.
             if path.is_file() and not path.is_symlink() and secret.encode() in path.read_bytes():
                 yield str(path.relative_to(folder))
 
@@ -574,12 +592,12 @@ def _files_with(folder: Path, secret: str) -> Iterator[str]:
 
 
 QUIET_S_MAX: Final = 10.0
-"""A stream on which nothing happens sends an empty line at least this often."""
+"""An idle stream must send an empty line at least this often."""
 
 
 @rule()
 async def events_are_numbered(subject: Subject) -> None:
-    """Events count up from 1 within one instance, and are told again from any number on to who comes back."""
+    """Events are numbered from 1 within an instance, and are replayed to a client that reconnects."""
     spec = subject.spec()
     await subject.ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
@@ -595,7 +613,7 @@ async def events_are_numbered(subject: Subject) -> None:
                 again.append(event)
                 if len(again) == len(numbers):
                     break
-        expect(again, subject.events[: len(again)], "the events told again")
+        expect(again, subject.events[: len(again)], "the replayed events")
     finally:
         await other.detach()
     await subject.client.delete(spec.replica_id)
@@ -603,7 +621,7 @@ async def events_are_numbered(subject: Subject) -> None:
 
 @rule("logs")
 async def logs(subject: Subject) -> None:
-    """Lines are numbered upwards, may be asked for from a number on, and a follower's stream ends with the replica."""
+    """Log lines have increasing numbers, can be read from any number, and stream until the replica exits."""
     spec = subject.spec()
     await subject.ready(spec)
     following = asyncio.create_task(_all_lines(subject, spec, follow=True))
@@ -612,17 +630,17 @@ async def logs(subject: Subject) -> None:
     require(numbers == sorted(set(numbers)) and 0 not in numbers, f"the numbers are {numbers}")
     if kept:
         after = [line async for line in subject.client.logs(spec.replica_id, after=kept[0].number)]
-        require(kept[0] not in after, "a line came again that is not after the number")
+        require(kept[0] not in after, "a line was returned whose number is not greater than `after`")
     await subject.client.stop(spec.replica_id, 1.0)
     async with asyncio.timeout(ANSWER_S):
         followed = await following
-    expect(followed[: len(kept)], kept, "the lines that the follower got")
+    expect(followed[: len(kept)], kept, "the lines from the followed stream")
     await subject.client.delete(spec.replica_id)
 
 
 @rule("logs")
 async def slow_readers(subject: Subject) -> None:
-    """A follower that does not read holds up nobody, and a quiet stream sends empty lines to show that it lives."""
+    """A client that does not read a stream blocks nobody, and an idle stream sends empty keep-alive lines."""
     spec = subject.spec()
     await subject.ready(spec)
     url = f"http://environment/v3/replicas/{spec.replica}/logs?follow=1"
@@ -631,13 +649,13 @@ async def slow_readers(subject: Subject) -> None:
         session.get(url) as response,
     ):
         expect((response.status, response.content_type), (200, "application/x-ndjson"), "the stream")
-        require((await subject.client.health()).healthy, "it does not answer beside a stream")
+        require((await subject.client.health()).healthy, "the server is unhealthy while a stream is open")
         try:
             async with asyncio.timeout(QUIET_S_MAX):
                 while (await response.content.readline()).strip():
                     continue
         except TimeoutError:
-            raise AssertionError(f"a quiet stream said nothing for {QUIET_S_MAX:g} s") from None
+            raise AssertionError(f"an idle stream sent no keep-alive for {QUIET_S_MAX:g} s") from None
         require(not response.content.at_eof(), "the stream ended while the replica runs")
     await subject.client.delete(spec.replica_id)
 
@@ -646,7 +664,7 @@ async def _all_lines(subject: Subject, spec: ReplicaSpec, *, follow: bool = Fals
     return [line async for line in subject.client.logs(spec.replica_id, follow=follow)]
 
 
-# -- what becomes of replicas when the agent or the program ends, or is killed --------------------------------
+# -- restarts of the agent and of the environment server --
 
 
 POLL_S: Final = 0.02
@@ -654,24 +672,27 @@ POLL_S: Final = 0.02
 
 @rule(alone=True)
 async def the_agent_restarts(subject: Subject) -> None:
-    """When the agent goes, its replicas go on, and the next agent finds the program, the replicas and all events."""
+    """Replicas survive an agent restart, and the next agent finds the server, the replicas and all events."""
     spec = subject.spec()
     endpoint = await subject.ready(spec)
     before, told = await subject.status(spec), list(subject.events)
     instance = subject.client.info.instance
     await subject.let_go()
-    expect((await subject.get(endpoint))[0], 200, "its answer while there is no agent")
+    expect((await subject.get(endpoint))[0], 200, "its response while there is no agent")
     subject.events.clear()
     await subject.open()
     expect(subject.client.info.instance, instance, "the instance of the program")
     expect(await subject.status(spec), before, "the replica's status")
     await subject.event(spec.replica, ReplicaReady)
-    expect(subject.events[: len(told)], told, "the events told again")
+    expect(subject.events[: len(told)], told, "the replayed events")
 
 
 @rule(alone=True)
 async def the_program_is_killed(subject: Subject) -> None:
-    """When the program is killed, the next one knows every replica: with `recover` they go on, else they are reported as ended."""
+    """After the server is killed, the next one knows every replica.
+
+    With the `recover` capability the replicas keep running; otherwise they are reported as exited.
+    """
     running, ended = subject.spec(), subject.spec()
     endpoint = await subject.ready(running)
     await subject.ready(ended)
@@ -679,7 +700,7 @@ async def the_program_is_killed(subject: Subject) -> None:
     before, instance = await subject.status(running), subject.client.info.instance
     await _end_program(subject, signal.SIGKILL)
     now = await subject.listed()
-    require(subject.client.info.instance != instance, "the new program has the old instance")
+    require(subject.client.info.instance != instance, "the new server has the old instance ID")
     expect(set(now), {running.replica, ended.replica}, "the replicas that it knows")
     expect(now[ended.replica].phase, "exited", "the phase of the one that had ended")
     if "recover" in subject.client.info.capabilities:
@@ -688,16 +709,16 @@ async def the_program_is_killed(subject: Subject) -> None:
         expect((after.handle, after.endpoint), (before.handle, before.endpoint), "handle and endpoint")
         started = [event for event in subject.events if event.replica == running.replica]
         recovered = [event for event in started if isinstance(event, ReplicaStarted) and event.recovered]
-        expect(len(recovered), 1, "how often it was told as recovered")
+        expect(len(recovered), 1, "how often it was reported as recovered")
     else:
         status = await subject.client.wait(running.replica_id, PATIENCE_S)
         expect(status.phase, "exited", "the phase of the one that ran")
-        require(await subject.is_silent(endpoint), "it is reported as ended and still answers")
+        require(await subject.is_silent(endpoint), "the replica is reported as exited but still responds")
 
 
 @rule(alone=True)
 async def the_program_is_terminated(subject: Subject) -> None:
-    """SIGTERM ends the program alone, soon; with `recover` its replicas go on."""
+    """SIGTERM promptly terminates only the server. With `recover`, its replicas keep running."""
     spec = subject.spec()
     await subject.ready(spec)
     await _end_program(subject, signal.SIGTERM)
@@ -709,44 +730,44 @@ async def the_program_is_terminated(subject: Subject) -> None:
 
 @rule(alone=True)
 async def shut_down_leaves_nothing(subject: Subject) -> None:
-    """Shutting down stops every replica and the program, and takes its handshake away."""
+    """Shutting down stops all replicas and the server, and removes the handshake file."""
     specs = [subject.spec() for _ in range(3)]
     endpoints = [await subject.ready(spec) for spec in specs]
     pid = subject.handshake.pid
     await subject.client.shut_down(grace_s=5.0)
     await _until_gone(pid)
     for endpoint in endpoints:
-        require(await subject.is_silent(endpoint), f"{endpoint} still answers")
+        require(await subject.is_silent(endpoint), f"{endpoint} still responds")
     left = await asyncio.to_thread((subject.runtime / "program.json").exists)
     require(not left, "program.json is still there")
 
 
 @rule(alone=True)
 async def a_long_runtime_folder(subject: Subject) -> None:
-    """A runtime folder may be deeper than the path of a Unix socket can be."""
+    """The runtime directory's path may be longer than the limit for Unix socket paths."""
     await subject.let_go()
     await (await subject.another_client()).shut_down()
     subject.runtime = subject.base / ("d" * 90) / ("e" * 90) / "runtime"
     await subject.open()
     require(len(os.fsencode(subject.handshake.socket)) <= 107, f"{subject.handshake.socket} is too long")
     spec = subject.spec()
-    expect((await subject.get(await subject.ready(spec)))[0], 200, "its answer")
+    expect((await subject.get(await subject.ready(spec)))[0], 200, "its response")
 
 
 async def _expect_going_on(subject: Subject, spec: ReplicaSpec) -> None:
     seen = await subject.status(spec)
     expect(seen.phase, "ready", f"its phase ({seen.exit})")
-    expect((await subject.get(seen.endpoint))[0], 200, "its answer")
+    expect((await subject.get(seen.endpoint))[0], 200, "its response")
     await subject.until(
         lambda: next(
             (event for event in subject.events if isinstance(event, ReplicaStarted) and event.recovered), None
         ),
-        "it was not told as recovered",
+        "the replica was not reported as recovered",
     )
 
 
 async def _end_program(subject: Subject, number: signal.Signals) -> None:
-    """The next call brings another program to life."""
+    """Signal the server and wait for its exit. The client's next call starts a new one."""
     pid = subject.handshake.pid
     os.kill(pid, number)
     await _until_gone(pid)
@@ -758,11 +779,11 @@ async def _until_gone(pid: int) -> None:
             while _lives(pid):  # noqa: ASYNC110 - no child of ours: nothing tells its end
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise AssertionError(f"the program {pid} did not end within {PATIENCE_S:g} s") from None
+        raise AssertionError(f"the server (pid {pid}) did not exit within {PATIENCE_S:g} s") from None
 
 
 def _lives(pid: int) -> bool:
-    """Whether it runs; what only waits to be reaped does not."""
+    """Return whether the process exists and is not a zombie."""
     with suppress(OSError):
         return ") Z" not in Path(f"/proc/{pid}/stat").read_text()
     with suppress(ProcessLookupError, PermissionError):
@@ -771,17 +792,17 @@ def _lives(pid: int) -> bool:
     return False
 
 
-# -- running them ---------------------------------------------------------------------------------------------
+# -- running the checks --
 
 
 CHECK_S_MAX: Final = 3 * PATIENCE_S
 
 
 async def run_check(check: Check, subject: Subject) -> Outcome:
-    """How one check ends on a subject that is open."""
+    """Run one check against an environment that is already open, and return its outcome."""
     claimed = subject.client.info.capabilities
     if check.capability and check.capability not in claimed:
-        return Outcome(check.name, check.rule, "not here", f"it does not claim {check.capability}")
+        return Outcome(check.name, check.rule, "not here", f"the environment does not declare the {check.capability} capability")
     try:
         async with asyncio.timeout(CHECK_S_MAX):
             await check.run(subject)
@@ -795,7 +816,13 @@ async def run_check(check: Check, subject: Subject) -> Outcome:
 
 
 async def run_checks(make: Callable[[Path], Subject]) -> AsyncIterator[Outcome]:
-    """The outcome of every check. `make` gives a subject in an empty folder; raises `EnvironmentFault` when it cannot begin."""
+    """Run all conformance checks and yield their outcomes.
+
+    Args:
+        make: Creates the environment under test in an empty directory.
+    Raises:
+        EnvironmentCallError: The environment server could not be started.
+    """
     with tempfile.TemporaryDirectory(prefix="colla-check-") as name:
         shared = make(Path(name) / "shared")
         shared.base.mkdir()
@@ -808,13 +835,13 @@ async def run_checks(make: Callable[[Path], Subject]) -> AsyncIterator[Outcome]:
             await shared.close()
         alone = [check for check in CHECKS if check.alone]
         subjects = [make(Path(name) / check.name) for check in alone]
-        # Beside each other, since most of their time is spent on waiting.
+        # These run concurrently, because they spend most of their time waiting.
         for outcome in await asyncio.gather(*map(run_alone, alone, subjects)):
             yield outcome
 
 
 async def run_alone(check: Check, subject: Subject) -> Outcome:
-    """One check on a program of its own, which ends with it."""
+    """Start an environment server, run one check against it, and shut it down."""
     subject.base.mkdir()
     await subject.open()
     try:

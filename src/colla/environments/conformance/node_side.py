@@ -1,4 +1,4 @@
-"""The node's side of the talk with a follower, with the state in memory: strict about everything that `changes` promises."""
+"""An in-memory implementation of the node's side of the capture protocol, which checks every rule."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from colla.environments.bridge.changes import BLOCK_BYTES, FILE, FOLDER, PAGE_BY
 
 
 class NodeSide:
-    """Its calls block. They raise `AssertionError` when the follower breaks a rule, `OSError` when it hangs up or is silent."""
+    """Receives a capture sidecar's changes as a node would, and keeps the volume in memory.
+
+    All calls block. They raise `AssertionError` if the sidecar violates the protocol, and `OSError` if it
+    disconnects or times out.
+    """
 
     def __init__(self, patience_s: float | None = None) -> None:
         self.entries: dict[bytes, Entry] = {}
         self.contents: dict[bytes, bytearray] = {}
-        """The state at the last cut."""
+        """The content of each file at the last consistency point."""
         self.cuts: list[changes.Cut] = []
         self.condition = changes.Condition("")
         self.pages_bytes = 0
@@ -25,7 +29,10 @@ class NodeSide:
         self._marks = 0
 
     def connect(self, path: str, *, ready: bool = False) -> None:
-        """Lay the state, or compare it; an empty one is fresh. `ready`: its files lie in `changes.READY`."""
+        """Connect to the sidecar at `path`, and send it the stored state or its inventory.
+
+        An empty state requests a fresh start. `ready` means that the files are already staged in `READY_DIR`.
+        """
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._patience_s)
         self._socket.connect(path)
@@ -33,7 +40,7 @@ class NodeSide:
         self._heard: deque[Message] = deque()
         self._batch: list[Change] = []
         hello, ours, theirs = self._next(), self._inventory(), changes.Inventory()
-        assert isinstance(hello, changes.Hello), f"it begins with {hello}"
+        assert isinstance(hello, changes.Hello), f"expected a hello, got {hello}"
         if hello.laid:
             self._socket.sendall(b"".join(map(changes.encode, ours.messages())))
             return
@@ -48,14 +55,15 @@ class NodeSide:
         self._socket.close()
 
     def mark(self) -> str:
-        """Hear all that is written by now; the problem, if there is one."""
+        """Send a flush barrier, receive everything written so far, and return the sidecar's error or ""."""
         self._marks += 1
         self._socket.sendall(changes.encode(changes.Mark(self._marks)))
         answer = self.hear_until(changes.Marked)
-        assert isinstance(answer, changes.Marked) and answer.number == self._marks, f"it answers {answer}"
+        assert isinstance(answer, changes.Marked) and answer.number == self._marks, f"unexpected barrier acknowledgment: {answer}"
         return answer.problem
 
     def hear_until(self, wanted: type[Message]) -> Message:
+        """Apply incoming batches until a message of the given type arrives, and return that message."""
         while True:
             message = self._next()
             if isinstance(message, Entry | changes.Pages | changes.Gone):
@@ -71,6 +79,7 @@ class NodeSide:
                 return message
 
     def apply(self, batch: list[Change]) -> None:
+        """Apply one batch of changes to the stored state, asserting that each change is valid."""
         named = set()
         for change in batch:
             path = change.path
@@ -79,7 +88,7 @@ class NodeSide:
                 content, at = self.contents[path], change.first * PAGE_BYTES
                 end = at + len(change.data)
                 assert end == len(content) or (end < len(content) and not end % PAGE_BYTES), (
-                    f"no whole pages of {path!r}"
+                    f"partial page written to {path!r}"
                 )
                 content[at:end] = change.data
                 self.pages_bytes += len(change.data)
@@ -92,7 +101,7 @@ class NodeSide:
     def _put(self, entry: Entry) -> None:
         parent = entry.path.rpartition(b"/")[0]
         assert not parent or self.entries.get(parent, Entry(parent, FILE)).kind == FOLDER, (
-            f"{parent!r} is no folder"
+            f"{parent!r} is not a directory"
         )
         if self.entries.get(entry.path, entry).kind != entry.kind:
             self._drop(entry.path)
@@ -124,6 +133,6 @@ class NodeSide:
     def _next(self) -> Message:
         while not self._heard:
             if not (data := self._socket.recv(changes.DATA_BYTES_MAX)):
-                raise ConnectionResetError("the follower has hung up")
+                raise ConnectionResetError("the capture sidecar closed the connection")
             self._heard += self._frames.feed(data)
         return self._heard.popleft()

@@ -1,7 +1,7 @@
-"""The environment under check: its program in a runtime folder, a sample service that it can run, and what it told.
+"""The test harness of the conformance suite: an environment server, a sample service, and their events.
 
-`Subject` starts the program, collects its events and waits for them with a bound; nothing in it knows how the
-environment works.
+`EnvironmentUnderTest` starts the server, collects its events, and waits for them with a timeout. It knows
+nothing about how the environment is implemented.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from colla.environments.protocol import (
 from colla.model.service import Specification
 
 PATIENCE_S: Final = 30.0
-"""How long anything may take that an environment has promised."""
+"""The longest time that any operation of the environment may take."""
 ANSWER_S: Final = 10.0
 PAGE: Final = "<h1>here</h1>"
 APP: Final = """\
@@ -53,15 +53,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
 print("listening soon", flush=True)
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
 """
-"""For environments that run commands: answers `/` like the folder's own index.html, and nothing else."""
+"""The sample program for environments that run commands. It serves `/` and returns 404 for all else."""
 
 EventType = TypeVar("EventType", bound=Occurrence)
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """A service that the environment can run: it answers GET / with 200 and any path that ends in /nothing with 404.
+    """A service to test with. It must return 200 for `GET /` and 404 for paths that end in `/nothing`.
 
-    `config` is what the specification needs beside the folder, as {"command": [...], "env": {...}}.
+    `config` holds the other fields of its specification, such as `{"command": [...], "env": {...}}`.
     """
 
     folder: Path
@@ -69,10 +69,14 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 def replica_spec(folder: Path, **more: Any) -> ReplicaSpec:
-    """What starts the service in the folder, with a fresh id. `more` are fields of `ReplicaSpec` and of its specification."""
+    """Build a `ReplicaSpec` with a random ID for the service in a directory.
+
+    Keyword arguments set fields of `ReplicaSpec` or of its `Specification`. An unknown one raises
+    `TypeError`.
+    """
     outer = {name: more.pop(name) for name in ReplicaSpec.__struct_fields__ if name in more}
     if unknown := more.keys() - set(Specification.__struct_fields__):
-        raise TypeError(f"nothing of a replica or its service is called {sorted(unknown)}")
+        raise TypeError(f"unknown fields of ReplicaSpec or Specification: {sorted(unknown)}")
     # msgspec matches the keys of a dict with stored field names, and attributes with attribute names.
     specification = SimpleNamespace(**{"name": "sample", "environment": "any"} | more)
     known = {"replica": secrets.token_hex(16), "artifact": str(folder), "specification": specification}
@@ -80,7 +84,7 @@ def replica_spec(folder: Path, **more: Any) -> ReplicaSpec:
 
 
 def plain_sample(folder: Path, needs_command: bool) -> Sample:
-    """The sample for environments that serve files, or run a command that may be Python."""
+    """Write a sample service that works both as a static site and as a Python program, and return it."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "index.html").write_text(PAGE)
     (folder / "app.py").write_text(APP)
@@ -88,10 +92,15 @@ def plain_sample(folder: Path, needs_command: bool) -> Sample:
 
 
 class Subject:
-    """One environment program in a folder of its own."""
+    """An environment server that runs in its own directory for the conformance checks."""
 
     def __init__(self, program: tuple[str, ...], base: Path, sample: Sample | None = None) -> None:
-        """`program` is the command without `--runtime DIR`; `base` an empty folder for everything that is made."""
+        """Prepare the harness without starting the server.
+
+        Args:
+            program: The server's command, without `--runtime DIR`.
+            base: An empty directory for all files that the checks create.
+        """
         self.program = program
         self.base = base
         self.runtime = base / "runtime"
@@ -102,22 +111,25 @@ class Subject:
         self._problem: EnvironmentFault | None = None
         self._collecting: asyncio.Task[None] | None = None
 
-    # --- the program -------------------------------------------------------------------------------------
+    # --- the server ---
 
     async def open(self) -> None:
-        """Start the program, or find the living one, and hear its events. Raises `EnvironmentFault`."""
+        """Start the server or attach to it, and begin collecting its events.
+
+        Raises `EnvironmentCallError`.
+        """
         self._problem = None
         self.client = await self.another_client()
         self._collecting = asyncio.create_task(self._collect(self.client))
 
     async def another_client(self) -> EnvironmentClient:
-        """One more client of the program of this folder."""
+        """Return an additional client for the server, starting the server if it is not running."""
         return await EnvironmentClient.launch(
-            "under check", self.runtime, allow_unsandboxed=True, program=self.program
+            "under test", self.runtime, allow_unsandboxed=True, program=self.program
         )
 
     async def let_go(self) -> None:
-        """As when the agent ends: the program goes on."""
+        """Disconnect as an exiting agent would. The server keeps running."""
         if self._collecting is not None:
             self._collecting.cancel()
             await asyncio.gather(self._collecting, return_exceptions=True)
@@ -125,7 +137,7 @@ class Subject:
         await self.client.detach()
 
     async def close(self) -> None:
-        """End the program and everything that it runs."""
+        """Shut down the server and its replicas, and delete the test directory."""
         await self.let_go()
         last = await self.another_client()
         await last.shut_down(grace_s=0.2)
@@ -133,7 +145,7 @@ class Subject:
 
     @property
     def handshake(self) -> Handshake:
-        """What the living program wrote into its folder."""
+        """The handshake that the running server wrote to `program.json`."""
         return msgspec.json.decode((self.runtime / "program.json").read_bytes(), type=Handshake)
 
     async def _collect(self, client: EnvironmentClient) -> None:
@@ -153,45 +165,53 @@ class Subject:
 
     @property
     def sample(self) -> Sample:
-        """The sample service, made on first use where none was given."""
+        """The sample service. A default one is created on first use if none was given."""
         if self._sample is None:
             required = self.client.info.config_schema.get("required", ())
             self._sample = plain_sample(self.base / "sample", "command" in required)
         return self._sample
 
     def spec(self, **more: Any) -> ReplicaSpec:
-        """What starts the sample with a fresh id. `more` are fields of `ReplicaSpec` and of its specification."""
+        """Build a `ReplicaSpec` for the sample with a random ID. Keyword arguments override its fields."""
         return replica_spec(self.sample.folder, **(self.sample.config | more))
 
     async def ready(self, spec: ReplicaSpec) -> Endpoint:
-        """Start it and wait until it is ready."""
+        """Start a replica, wait until it is ready, and return its endpoint."""
         started = await self.client.start(spec)
         await self.event(spec.replica, ReplicaReady)
         return started.endpoint
 
     async def status(self, spec: ReplicaSpec) -> ReplicaStatus:
-        """As the environment sees it."""
+        """Return the replica's status as the environment reports it."""
         return await self.client.inspect(spec.replica_id)
 
     async def listed(self) -> dict[str, ReplicaStatus]:
-        """All replicas by their ids."""
+        """Return the status of all replicas, keyed by replica ID."""
         return {status.replica: status for status in await self.client.list()}
 
     async def event(self, replica: str, wanted: type[EventType]) -> EventType:
-        """The first event of this kind about the replica, waiting for it if need be."""
+        """Wait for and return the replica's first event of the given type.
+
+        Raises:
+            AssertionError: The replica exited first, or the wait timed out.
+        """
 
         def found() -> EventType | None:
             for event in self.events:
                 if event.replica == replica and isinstance(event, wanted):
                     return event
                 if event.replica == replica and isinstance(event, ReplicaExited):
-                    raise AssertionError(f"waiting for {wanted.__name__}, but it ended: {event.exit}")
+                    raise AssertionError(f"the replica exited while waiting for {wanted.__name__}: {event.exit}")
             return None
 
         return await self.until(found, f"no {wanted.__name__} of replica {replica}")
 
     async def until(self, found: Callable[[], EventType | None], otherwise: str) -> EventType:
-        """What `found` gives as soon as that is something, asked again after each event."""
+        """Call `found` after each event until it returns a value, and return that value.
+
+        Raises:
+            AssertionError: The event stream failed, or the wait timed out.
+        """
         try:
             async with asyncio.timeout(PATIENCE_S):
                 while True:
@@ -199,7 +219,7 @@ class Subject:
                     if (result := found()) is not None:
                         return result
                     if self._problem is not None:
-                        raise AssertionError(f"the stream of events broke: {self._problem}")
+                        raise AssertionError(f"the event stream failed: {self._problem}")
                     await news.wait()
         except TimeoutError:
             raise AssertionError(f"{otherwise} within {PATIENCE_S:g} s") from None
@@ -209,16 +229,19 @@ class Subject:
     async def ask(
         self, method: str, path: str, body: bytes | None = None, **headers: str
     ) -> tuple[int, str, bytes]:
-        """One request to the environment itself: status, media type, body."""
+        """Send a raw HTTP request to the environment server, and return the status, media type and body."""
         return await ask(UnixEndpoint(path=self.handshake.socket), method, path, body, headers)
 
     async def get(self, endpoint: Endpoint, path: str = "/") -> tuple[int, bytes]:
-        """What a replica answers. Raises `OSError` when nobody does."""
+        """Send a GET request to a replica, and return the status and body.
+
+        Raises `OSError` if unreachable.
+        """
         status, _, body = await ask(endpoint, "GET", path, None, {})
         return status, body
 
     async def is_silent(self, endpoint: Endpoint) -> bool:
-        """Whether nobody answers there any more."""
+        """Return whether an HTTP request to the endpoint fails to get a response."""
         try:
             await self.get(endpoint)
         except (OSError, aiohttp.ClientError):
@@ -229,7 +252,7 @@ class Subject:
 async def ask(
     endpoint: Endpoint, method: str, path: str, body: bytes | None, headers: dict[str, str]
 ) -> tuple[int, str, bytes]:
-    """One request over a connection of its own."""
+    """Send one HTTP request on a new connection, and return the status, media type and body."""
     connector: aiohttp.BaseConnector
     match endpoint:
         case UnixEndpoint():

@@ -1,9 +1,14 @@
-"""A household: the containers of one replica, and the program that runs them. A single image is a household of one.
+"""The container environment. Each replica is a pod of containers; a single image is a pod of one.
 
-plan              what is run, what is refused, and what the engine is asked for
-container_runner  the program: start order, health, restarts, the end
-inner_network     addresses and names; the ways in and out
-mounts            volumes and content, and how much may be written
-processes         namespaces and control groups: entering, measuring, holding still
-jail              where the follower of its volumes runs
+Unlike in a Kubernetes pod, each container has its own network address.
+
+- `driver`: the environment driver.
+- `engine`: the client for Podman and Docker.
+- `image`: reading and validating images.
+- `plan`: validating a pod's specification and building the engine's requests.
+- `pod`: the runner process, which handles start order, health, restarts and shutdown.
+- `network`: addresses, DNS, and inbound and outbound connections.
+- `mounts`: volumes, file mounts and disk quotas.
+- `processes`: entering namespaces, and measuring and freezing cgroups.
+- `jail`: the sandbox of the capture sidecar.
 """

@@ -1,11 +1,13 @@
-"""What a container replica runs beside its containers: it starts them in their order, speaks for them, and ends with them.
+"""The pod runner: the process that starts a replica's containers in order, proxies for them, and stops them.
 
-It is started by the process environment's bridge, which owns listener, log and recovery. In this order: what the service keeps is laid;
-all containers are made; empty volumes are filled; each gets its mounts and its address; and only then the first program starts.
+It runs under the process environment's shim, which owns the listener, the log and recovery. Startup proceeds
+in this order: the volume is materialized, all containers are created, empty volumes are seeded, each
+container gets its mounts and address, and only then does the first program start.
 
-A container that ends is started again by its `restart`. The replica ends when one that is essential fails for good, when the one behind
-the endpoint has ended, or all have. Failing does not count while others are still coming up: many programs just end until their
-database answers.
+A container that exits is restarted according to its `restart` policy. The replica ends when an essential
+container fails permanently, when the container behind the endpoint has finished, or when all containers have.
+Failures do not count while other containers are still starting, because many programs simply exit until their
+database responds.
 """
 
 from __future__ import annotations
@@ -53,40 +55,40 @@ from colla.environments.runtime import (
 from colla.model.service import VOLUMES, Condition, HealthCheck, Keeps, Port, Program
 
 LISTENER: Final = 3
-"""The first inherited socket (systemd's LISTEN_FDS)."""
+"""The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
 PASSED_ON: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_S: Final = 0.1
-"""Nobody tells when a program listens, or when the engine has noticed an end."""
+"""The polling interval. No event signals that a program listens or that the engine has noticed an exit."""
 LINE_BYTES_MAX: Final = 8000
 LAST_WORDS_S: Final = 2.0
-"""What a program wrote before its end may arrive this much after it."""
+"""How long to wait for a container's remaining output after it exits."""
 FAILURES_MAX: Final = 3
-"""In a row, each within `COMING_UP_S` of its start."""
+"""The number of consecutive failures, each within `STARTUP_WINDOW_S` of its start, that is permanent."""
 COMING_UP_S: Final = 60.0
 RESTART_S_MAX: Final = 5.0
 USUAL_PORT_S: Final = 10.0
-"""So long a program is expected at a port that its image names."""
+"""How long a program is expected at a port that its image exposes, before other ports are accepted."""
 CHECK_SOON_S, CHECK_HEALTHY_S = 2.0, 30.0
-"""Between two checks at least: each makes the engine start programs, of which Podman leaves two waiting for five minutes."""
+"""The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
 WATCH_S: Final = 1.0
 UNMEASURED_S_MAX: Final = 60.0
 FILLING_SHARE: Final = 1 / 32
-"""When the disk has lost so much of what may be written, it is measured who took it."""
-NO_IDS: Final = "This computer's user has no further ids, which images need that change their user: install `uidmap`, and see /etc/subuid."
+"""Disk usage is rescanned when free space has dropped by this fraction of the write quota."""
+NO_IDS: Final = "This node's user has no subordinate user IDs, which images that switch users need. Install `uidmap` and check /etc/subuid."
 
 
 class Container:
-    """One of them, through all its starts."""
+    """One container of a pod, across all of its restarts."""
 
     def __init__(self, house: Household, program: Program, image: Image) -> None:
         self.house, self.program, self.image = house, program, image
         self.name = container_name(house.spec.replica, program.name)
         self.first: Identity | None = None
-        """Its first process, from when its namespaces exist until its end."""
+        """The container's init process, from the creation of its namespaces until it exits."""
         self.inside: inner_network.Inside | None = None
         self.groups: processes.Groups | None = None
         self.written: Path | None = None
-        """Where the engine has what it writes to its root."""
+        """The host directory in which the engine stores writes to the container's root file system."""
         self.reached: set[Condition] = set()
         self.running = self.over = False
         self.problem = "has not started"
@@ -101,7 +103,11 @@ class Container:
         return await asyncio.to_thread(self.house.engine.call, method, f"/containers/{self.name}/{what}")
 
     async def wire(self) -> None:
-        """Podman makes namespaces and mounts for who attaches, and lets the program wait. Docker starts it first."""
+        """Attach to the container's output, and connect it to the pod's network.
+
+        On attach, Podman creates the namespaces and mounts but does not run the program yet. Docker has to
+        start it first.
+        """
         house = self.house
         try:
             reader, writer = await open_stream(
@@ -158,15 +164,15 @@ class Container:
         self._last_line = last[:300].decode(errors="replace").strip() or self._last_line
 
     async def live(self) -> None:
-        """From waiting for others to its last end."""
+        """Wait for the container's dependencies, then run and restart it until it has finished for good."""
         house, program = self.house, self.program
         awaited: dict[str, Condition] = {program.network_of: "started"} if program.network_of else {}
         for name, condition in (awaited | program.after).items():
             other = house.containers[name]
-            self._now(f"waits for {name}" + ("" if other.program.essential else f" to be {condition}"))
+            self._now(f"is waiting for {name}" + ("" if other.program.essential else f" to be {condition}"))
             await house.until(functools.partial(other.has_decided, condition))
             if condition not in other.reached:
-                raise fault("not_started", f"{program.name} waits for {name}. {other.exit().message}")
+                raise fault("not_started", f"{program.name} depends on {name}. {other.exit().message}")
         failures, pause_s = 0, 0.25
         while not house.ending.is_set():
             excused = any(one.is_coming_up() for one in house.containers.values() if self._may_need(one))
@@ -186,8 +192,8 @@ class Container:
                     self._now("")
                 return
             if not house.ending.is_set():
-                complain(f"{exit.message} It is started again.")
-                self._now(f"ended with code {self.code}" if self.code else "")
+                complain(f"{exit.message} Restarting it.")
+                self._now(f"exited with code {self.code}" if self.code else "")
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RESTART_S_MAX if self.code and counts else COMING_UP_S)
 
@@ -195,7 +201,7 @@ class Container:
         return other is not self and not other.waits_for(self.program.name)
 
     def waits_for(self, name: str) -> bool:
-        """Whether it starts only after that one, by way of others too."""
+        """Return whether this container depends on the container `name`, directly or transitively."""
         behind = {name}
         for one in self.house.containers.values():
             if behind & {*one.program.after, one.program.network_of}:
@@ -208,12 +214,16 @@ class Container:
         return bool(others) and not lends and not plan.has_part_of_volume(self.program)
 
     def has_decided(self, condition: Condition) -> bool:
-        """Whether it has come so far, or never will."""
+        """Return whether the container has reached `condition` or has finished without reaching it."""
         return condition in self.reached or self.over
 
     def is_unchecked_store(self) -> bool:
-        """Whether it looks like a database without a health check: until it listens, visitors would see errors. Workers never
-        listen, and have their application's image."""
+        """Return whether this looks like a database without a health check, so the pod should wait for its
+        port.
+
+        Until such a container listens, users would see errors. Workers, which never listen, are recognized by
+        sharing their application's image.
+        """
         alone = sum(one.image.id == self.image.id for one in self.house.containers.values()) == 1
         checked = self.program.health is not None and bool(self.program.health.command)
         return (
@@ -225,7 +235,9 @@ class Container:
         )
 
     def is_coming_up(self) -> bool:
-        """Whether others may still wait for it in vain."""
+        """Return whether the container is still starting, so that failures of other containers are
+        excused.
+        """
         young = not self.began_s or time.monotonic() - self.began_s < COMING_UP_S
         silent = bool(self.image.ports) and not (self.inside and self.inside.listening(False))
         return young and not self.over and (bool(self.problem) or silent)
@@ -240,15 +252,15 @@ class Container:
         self.reached.add("started")
         checking = self.house.spawn(self._check(self.program.health or HealthCheck()))
         if self.first is not None:
-            # The engine's own call for this costs a whole processor with Podman 4.3.
+            # The engine's wait call uses a whole CPU core with Podman 4.3.
             await until_ended(self.first)
         checking.cancel()
         starved = self.groups is not None and self.groups.ran_out_of_memory()
         self.first, self.groups, self.inside, self.listens = None, None, None, {}
-        self._now("has ended")
+        self._now("has exited")
         while (found := (await self._call("GET", "json"))["State"])["Running"]:  # noqa: ASYNC110 - see POLL_S
             await asyncio.sleep(POLL_S)
-        assert self._output is not None, "it was wired"
+        assert self._output is not None, "the container was attached"
         await asyncio.wait([self._output], timeout=LAST_WORDS_S)
         self._held.close()
         self._output, self.running, self.code = None, False, int(found["ExitCode"])
@@ -258,24 +270,27 @@ class Container:
         return self.exit(bool(self.code and (starved or found.get("OOMKilled"))))
 
     def exit(self, starved: bool = False) -> Exit:
-        """How it ended last. Among several, its last line may be far up in the log."""
+        """Describe the container's last exit.
+
+        In a pod of several, quote its last line, which is hard to find.
+        """
         who, said = "It", ""
         if len(self.house.containers) > 1:
             who, said = (
                 f"The container {self.program.name}",
-                f' Its last line: "{self._last_line}".' * bool(self._last_line),
+                f' Its last log line was "{self._last_line}".' * bool(self._last_line),
             )
         if starved:
-            return Exit(reason="out_of_memory", message=f"{who} needed more memory than it may have.")
+            return Exit(reason="out_of_memory", message=f"{who} needed more memory than its limit allows.")
         if self.code in SIGNALS:
-            # Not every engine says that memory ran out.
-            hint = ", as when memory runs out" if self.code - 128 == signal.SIGKILL else ""
+            # Not every engine reports an out-of-memory kill.
+            hint = ", possibly because it ran out of memory" if self.code - 128 == signal.SIGKILL else ""
             return Exit(
                 reason="killed",
                 signal=self.code - 128,
-                message=f"{who} was ended by signal {self.code - 128}{hint}.",
+                message=f"{who} was killed by signal {self.code - 128}{hint}.",
             )
-        message = f"{who} ended with code {self.code}.{said}{_ids_hint(self._last_line)}"
+        message = f"{who} exited with code {self.code}.{said}{_ids_hint(self._last_line)}"
         return Exit(reason="exited", code=self.code, message=message)
 
     async def _check(self, check: HealthCheck) -> None:
@@ -284,7 +299,8 @@ class Container:
             self._now("")
             return
         self._now("is not healthy yet")
-        # Databases pass their check while they are being set up, without a port. Docker, too, waits one interval.
+        # Databases pass their check during initialization, before they listen. Docker also waits one
+        # interval.
         until_s = time.monotonic() + max(check.interval_s, USUAL_PORT_S) * bool(self.image.ports)
         while time.monotonic() < until_s and not (self.inside and self.inside.listening(False)):  # noqa: ASYNC110 - see POLL_S
             await asyncio.sleep(POLL_S)
@@ -308,7 +324,7 @@ class Container:
         self.house.tell()
 
     def usual_ports(self, port: Port) -> list[int]:
-        """Where it is expected to listen, the likeliest first."""
+        """Return the port numbers at which the container is expected to serve `port`, most likely first."""
         said = self.program.env.get("PORT", "")
         exposed = sorted(
             self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
@@ -316,9 +332,11 @@ class Container:
         return [port.number] if port.number else [int(said)] if said.isdecimal() else exposed
 
     def find(self, port: Port) -> tuple[str, int] | None:
-        """Where that way in leads now."""
+        """Return the address and port inside the container that serve `port`, or None if nothing
+        listens yet.
+        """
         if port not in self.listens and self.inside is not None and self.began_s:
-            # What listens only on the loopback may be a database that is being set up, and has no password yet.
+            # A loopback-only listener may be a database that is initializing and has no password yet.
             found = self.inside.listening(port.protocol == "http" or not self.program.networks)
             usual = self.usual_ports(port)
             numbers = usual[:1]
@@ -331,13 +349,16 @@ class Container:
         return self.listens.get(port)
 
     def send(self, number: int) -> None:
-        """A signal to its first process."""
+        """Send a signal to the container's init process, if it is running."""
         if self.first is not None and self.first.lives():
             with suppress(ProcessLookupError):
                 os.kill(self.first.pid, number)
 
     async def stop(self) -> None:
-        """After those that need it, who get half the grace. The driver kills what is left after the whole."""
+        """Stop the container after its dependents, which get half of the grace period.
+
+        The driver kills whatever is left after the full grace period.
+        """
         needing = [one for one in self.house.containers.values() if one.waits_for(self.program.name)]
         with suppress(TimeoutError):
             async with asyncio.timeout(self.house.spec.specification.stop_grace_s / 2):
@@ -357,7 +378,10 @@ def _ids_hint(said: str) -> str:
 
 
 class Household:
-    """All of them. To the escort of its follower, which calls from a thread of its own, it is the `Programs`."""
+    """Runs all containers of one replica.
+
+    It also implements `SupervisedWorkload` for the capture supervisor, which calls it from another thread.
+    """
 
     def __init__(self, told: plan.Plan, first_id: int) -> None:
         self.plan, self.spec, self.engine = told, told.spec, Engine(told.engine)
@@ -378,14 +402,14 @@ class Household:
         self._loop = asyncio.get_running_loop()
         self._freezer = Freezer(self._list_cgroups, processes.set_frozen, self._list_pids_without_cgroup)
         self._still = threading.Lock()
-        """Held during a cut, and while volumes are filled: half a beginning must not be kept."""
+        """Held during a freeze, and while volumes are seeded so that a partial seed is never captured."""
         self._cutting = False
         self._escort: Escort | None = None
 
-    # --- its life ----------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     async def run(self) -> int:
-        """To its end; returns an exit code."""
+        """Start the pod, wait until it ends, clean up, and return the main container's exit code."""
         first = self.containers[plan.first_program(self.spec)]
         self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
         for number in PASSED_ON:
@@ -408,13 +432,13 @@ class Household:
                 await asyncio.to_thread(self.engine.remove, one.name)
             self._report.cleared = True
         except EnvironmentFault as error:
-            complain(f"its containers are removed later: {error.message}")
+            complain(f"the containers will be removed later: {error.message}")
         self._report.exit = self._report.exit or first.exit()
         self.tell()
         return first.code
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Do it beside the rest; if it fails, the replica ends."""
+        """Run a coroutine as a background task. If it raises an exception, the replica ends."""
 
         async def guarded() -> None:
             try:
@@ -425,7 +449,7 @@ class Household:
                     if isinstance(error, EnvironmentFault)
                     else f"{type(error).__name__}: {error}"
                 )
-                message = f"It cannot be run: {why.rstrip('.')}.{_ids_hint(why)}"
+                message = f"The pod cannot run: {why.rstrip('.')}.{_ids_hint(why)}"
                 self.end(Exit(reason="lost" if self._report.ready else "not_started", message=message))
 
         doing = asyncio.create_task(guarded())
@@ -435,7 +459,10 @@ class Household:
         return doing
 
     def end(self, exit: Exit, at_once: bool = False) -> None:
-        """The first reason counts."""
+        """Begin shutting down the pod, killing its containers if `at_once`.
+
+        Only the first `exit` is reported.
+        """
         if not self.ending.is_set():
             self._report.exit = exit
             self.ending.set()
@@ -443,12 +470,12 @@ class Household:
             one.send(signal.SIGKILL)
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        """Of what `tell` is called for."""
+        """Wait until `predicate` is true. It is evaluated again after each `publish_report`."""
         while not holds():
             await self._changed.wait()
 
     def tell(self) -> None:
-        """Something has changed: wake who waits, and write the report."""
+        """Wake the tasks that wait for a state change, and write the pod's report file for the driver."""
         self._changed.set()
         self._changed = asyncio.Event()
         report, containers = self._report, self.containers.items()
@@ -460,14 +487,14 @@ class Household:
         try:
             write_atomically(self._place.path / plan.REPORT, msgspec.json.encode(report))
         except OSError as error:
-            complain(f"cannot note how its containers are: {error}")
+            complain(f"cannot write the pod's status report: {error}")
 
     def _problem(self) -> str:
         for name, one in self.containers.items():
             if one.problem and one.program.essential:
                 return f"the container {name} {one.problem}"
             if not self._report.ready and one.is_unchecked_store() and one.is_coming_up():
-                return f"the container {name} does not listen yet"
+                return f"the container {name} is not listening yet"
         if self._report.ready or not (self.front and self._door) or self.front.find(self._door):
             return ""
         usual = " or ".join(map(str, self.front.usual_ports(self._door)))
@@ -526,7 +553,7 @@ class Household:
             folders.seed(self._programs, functools.cache(self.root_of))
 
     def root_of(self, program: str) -> Path:
-        """Where the root of its container is on this computer. Blocks."""
+        """Mount the root file system of the container `program`, and return its host path. This blocks."""
         return Path(self.engine.call("POST", f"{LIBPOD}/containers/{self.containers[program].name}/mount"))
 
     async def _until_ready(self) -> None:
@@ -537,10 +564,13 @@ class Household:
         self._report.ready = not self.ending.is_set()
         self.tell()
 
-    # --- ways in and out ---------------------------------------------------------------------------------
+    # --- inbound and outbound connections ---
 
     async def _open_doors(self) -> Path | None:
-        """Returns the folder in which containers find the group: the agent's own socket is for its owner alone."""
+        """Start the pod's listeners, and return the directory with the containers' workload API socket.
+
+        That socket is a proxy, because only the node's owner can access the agent's own socket.
+        """
         ways_in = {
             socket.socket(fileno=LISTENER): self._at_endpoint,
             listen_on(self._place.ports): self._at_port,
@@ -554,11 +584,11 @@ class Household:
         door = private_folder(self._place.path / "door")
         folder = os.open(door, os.O_PATH)
         try:
-            # The whole path may be longer than a socket's can be.
+            # The full path may be too long for a Unix socket.
             listener = listen_on(Path(f"/proc/self/fd/{folder}/{plan.DOOR_SOCKET}"))
         finally:
             os.close(folder)
-        # Nobody on the computer comes as far as here; in a container it may be anybody.
+        # Other host users cannot reach this directory, and the container may run as any user.
         (door / plan.DOOR_SOCKET).chmod(0o666)
         door.chmod(0o755)
         await asyncio.start_unix_server(self._out.to(self.spec.group.socket), sock=listener)
@@ -570,10 +600,10 @@ class Household:
 
     async def _at_port(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         port = msgspec.json.decode(await reader.readuntil(), type=Port)
-        if port not in self.ports:  # It is another version's.
+        if port not in self.ports:  # The port belongs to another version of the service.
             return
         find = self.containers[port.program].find
-        # Who could send any bytes to where HTTP is spoken could claim to be anybody.
+        # Raw TCP access to an HTTP port would let a client forge identity headers.
         told = (find(one) for one in self.ports if (one.program, one.protocol) == (port.program, "http"))
         if port.protocol != "tcp" or find(port) not in told:
             await self._lead(port, (reader, writer))
@@ -593,10 +623,13 @@ class Household:
                 raise
             await inner_network.join(near, await asyncio.open_connection(sock=far))
 
-    # --- what all of them may use ------------------------------------------------------------------------
+    # --- limits of the whole pod ---
 
     async def _watch_use(self) -> None:
-        """The kernel holds each container to the service's limits; their sum is watched here."""
+        """Enforce the service's limits on the sum of all containers.
+
+        The kernel enforces them only on each.
+        """
         bounds = self.spec.specification.limits.bounds
         while len(self.containers) > 1:
             await asyncio.sleep(WATCH_S)
@@ -606,7 +639,7 @@ class Household:
                 self.end(
                     Exit(
                         reason="out_of_memory",
-                        message="Its containers needed more memory than they may have together.",
+                        message="Its containers together needed more memory than the service's limit allows.",
                     ),
                     at_once=True,
                 )
@@ -633,14 +666,14 @@ class Household:
             mounts.size_of(folders, self.written_bytes_max) + mounts.nameless_bytes(self.pids())
             > self.written_bytes_max
         ):
-            return f"it wrote more than {self.plan.written_bytes_max >> 20} MiB that are not kept: give it a volume"
-        # The follower says when it keeps too much; this is for what that ignores.
+            return f"it wrote more than {self.plan.written_bytes_max >> 20} MiB outside its volumes; add a volume for that data"
+        # The sidecar enforces the size of captured files. This check also covers excluded files.
         bytes_max = (self.spec.specification.keeps or Keeps()).bytes_max + self.plan.written_bytes_max
         if self.spec.kept and mounts.size_of([Path(self.spec.kept)], bytes_max) > bytes_max:
-            return f"its volumes have more than {bytes_max >> 20} MiB"
+            return f"its volumes exceed {bytes_max >> 20} MiB"
         return ""
 
-    # --- what it keeps -----------------------------------------------------------------------------------
+    # --- change capture ---
 
     def _follow(self, keeps: Keeps) -> Escort:
         from colla.environments import sandbox
@@ -648,7 +681,7 @@ class Household:
         root = Path(self.spec.kept)
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         ready = root / READY.decode()
-        # While the root is ours, as the node has made it, no container can change anything in it.
+        # While the root is still owned by this user, as the node created it, no container can modify it.
         if root.stat().st_uid == os.getuid() != self.first_id and ready.is_dir() and not ready.is_symlink():
             for path in (*ready.iterdir(), ready):
                 os.chown(path, self.first_id, self.first_id, follow_symlinks=False)
@@ -672,7 +705,7 @@ class Household:
         return {first.pid: groups for first, groups in both if first and groups}
 
     def pids(self) -> list[int]:
-        """All processes of all containers."""
+        """Return the host pids of all processes in all running containers."""
         found = {first: groups.pids() for first, groups in self._alive().items()}
         return (
             [pid for pids in found.values() for pid in pids]
@@ -688,26 +721,29 @@ class Household:
         return processes.members(init_pids) if init_pids else []
 
     def freeze(self, until: float) -> bool:
-        """Hold all containers still, and let none start; whether that succeeded until then (monotonic)."""
+        """Freeze all containers and block new starts.
+
+        Return whether that succeeded by the monotonic deadline.
+        """
         self._cutting = self._still.acquire(timeout=max(0.0, until - time.monotonic()))
         return self._cutting and self._freezer.freeze(until)
 
     def thaw(self) -> None:
-        """Let them go on."""
+        """Resume all containers and allow starts again."""
         self._freezer.thaw()
         if self._cutting:
             self._cutting = False
             self._still.release()
 
     def start(self, container: Container) -> None:
-        """Let its program begin, between two cuts: the runtime starts nothing that is frozen. Blocks."""
+        """Start a container's program. This blocks during a freeze, when the runtime could not start it."""
         with self._still:
             self.engine.call("POST", f"/containers/{container.name}/start")
 
     def abandon(self, why: str) -> None:
-        """End all containers at once; from any thread."""
+        """Kill all containers immediately and report `reason`. This may be called from any thread."""
         self._loop.call_soon_threadsafe(
-            self.end, Exit(reason="killed", message=f"It was ended, since {why}."), True
+            self.end, Exit(reason="killed", message=f"It was killed because {why}."), True
         )
 
 
@@ -716,7 +752,7 @@ async def _run(told: plan.Plan, first_id: int) -> int:
 
 
 def main() -> int:
-    """Run what the environment says."""
+    """Read the pod's plan, enter the engine's namespaces, run the pod, and return its exit code."""
     path = Path(os.environ.pop(plan.CONFIG_VARIABLE))
     told = msgspec.json.decode(path.read_bytes(), type=plan.Plan)
     path.unlink()
@@ -727,7 +763,7 @@ def main() -> int:
         elif not first_id:
             processes.enter_server(told.engine)
     except OSError as error:
-        complain(f"The containers of this engine cannot be reached ({error}). Podman's can, without root.")
+        complain(f"Cannot enter the namespaces of this engine's containers ({error}). Use Podman, which works without root.")
         return os.EX_UNAVAILABLE
     return asyncio.run(_run(told, first_id))
 

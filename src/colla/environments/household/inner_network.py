@@ -1,8 +1,10 @@
-"""The network of a household: an address for each container, their names, and the ways in and out.
+"""The network of a pod: container addresses, DNS, and the relays for inbound and outbound connections.
 
-The runner has a network namespace of its own, with a bridge for each network and no address. Each container is plugged into
-its bridges before its program starts (rtnetlink(7), veth(4)). Invariant: no wire leads to the computer, so that no firewall has to be
-right; all that passes is copied by the runner, between a Unix socket and one that it has made in a container's namespace.
+The pod runner has its own network namespace, with one Linux bridge per Compose network and no address. Each
+container is connected to its bridges before its program starts (rtnetlink(7), veth(4)).
+
+Invariant: no interface leads to the host, so isolation does not depend on a firewall. The runner relays all
+traffic between a Unix socket and a socket that it creates in a container's namespace.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from colla.environments.household.jail import NAMESPACES, system_call
 from colla.model.service import Program
 
 PREFIX: Final = "172.29"
-"""Among Docker's own addresses, which the settings of many images trust."""
+"""The address prefix. It lies in Docker's range, which the configurations of many images trust."""
 RESOLVER: Final = "127.0.0.11"
-"""Docker's, which configurations of nginx name."""
+"""The address of Docker's embedded DNS server, which nginx configurations often hard-code."""
 BLOCK_BYTES: Final = 64 << 10
 CONNECTIONS_MAX: Final = 512
-"""In each direction."""
+"""The maximum number of connections in each direction."""
 NEW_LINK, DELETE_LINK, NEW_ADDRESS = 16, 17, 20
 REQUEST_WITH_ANSWER, CREATE = 0x5, 0x600
 HARDWARE_ADDRESS, NAME, MASTER, LINK_INFO, NAMESPACE = 1, 3, 10, 18, 28
@@ -35,24 +37,27 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 def names_of(program: Program) -> list[str]:
-    """By which the others find it."""
+    """Return the names under which other containers can resolve this one: hostname, name and aliases."""
     return list(dict.fromkeys([program.hostname or program.name, program.name, *program.aliases]))
 
 
 class Addresses:
-    """Who has which, the same on every computer. `programs` stand behind those whose network they share."""
+    """Assigns IP addresses to a pod's containers, identically on every node.
+
+    In `programs`, a container must come after the one whose network it shares.
+    """
 
     def __init__(self, programs: Sequence[Program]) -> None:
         self._programs = programs
         self.networks = sorted({name for program in programs for name in program.networks})
         self.of: dict[str, dict[int, str]] = {}
-        """By program and number of the network."""
+        """Container name -> network index -> IP address."""
         for number, program in enumerate(programs, 2):
             own = {at: f"{PREFIX}.{at}.{number}" for at in map(self.networks.index, program.networks)}
             self.of[program.name] = self.of[program.network_of] if program.network_of else own
 
     def known_to(self, program: Program) -> dict[str, str]:
-        """The names that it can look up."""
+        """Return the host names that a container can resolve, with their IP addresses."""
         own = self.of[program.name]
         known = dict.fromkeys(names_of(program), next(iter(own.values()), "127.0.0.1"))
         for other in self._programs:
@@ -62,7 +67,7 @@ class Addresses:
         return known | program.extra_hosts
 
     def files(self, program: Program) -> dict[str, str]:
-        """Those of /etc that say so."""
+        """Return the content of a container's `hosts` and `resolv.conf`, keyed by file name."""
         lines = "".join(f"{address}\t{name}\n" for name, address in self.known_to(program).items())
         return {
             "hosts": f"127.0.0.1\tlocalhost\n::1\tip6-localhost ip6-loopback\n{lines}",
@@ -71,7 +76,10 @@ class Addresses:
 
 
 def answer_name(query: bytes, known: dict[str, str]) -> bytes:
-    """The answer to a question of the DNS (RFC 1035), for programs that do not read /etc/hosts; empty if it is none."""
+    """Build the response to a DNS query from `known` (name -> address), or empty bytes if it is malformed.
+
+    This serves programs that do not read /etc/hosts. Source: RFC 1035.
+    """
     labels, at = [], 12
     while at < len(query) and 0 < query[at] < 64:
         labels.append(query[at + 1 : at + 1 + query[at]])
@@ -87,7 +95,7 @@ def answer_name(query: bytes, known: dict[str, str]) -> bytes:
     return query[:2] + head + query[12 : at + 5] + record
 
 
-# -- wires ----------------------------------------------------------------------------------------------------
+# -- netlink --
 
 
 def _attribute(kind: int, value: bytes) -> bytes:
@@ -103,18 +111,18 @@ def _ask_kernel(kind: int, flags: int, body: bytes) -> None:
         kernel.send(struct.pack("IHHII", 16 + len(body), kind, REQUEST_WITH_ANSWER | flags, 1, 0) + body)
         (error,) = struct.unpack_from("i", kernel.recv(BLOCK_BYTES), 16)
     if error:
-        raise OSError(-error, f"the kernel makes no network of `bridge` and `veth`: {os.strerror(-error)}")
+        raise OSError(-error, f"cannot set up the pod's network (the kernel needs `bridge` and `veth` support): {os.strerror(-error)}")
 
 
 def make_switch(networks: int) -> None:
-    """Leave the computer's network for one with so many bridges. Raises `OSError`."""
+    """Move this process into a new network namespace with `networks` Linux bridges. Raises `OSError`."""
     system_call("unshare", NAMESPACES["net"])
     for at in range(networks):
         _ask_kernel(NEW_LINK, CREATE, _link(f"net{at}") + _attribute(LINK_INFO, _attribute(1, b"bridge")))
 
 
 class Inside:
-    """The network of one container, until it is closed. Everything raises `OSError`."""
+    """A handle on one container's network namespace. All methods raise `OSError`."""
 
     def __init__(self, pid: int, addresses: dict[int, str]) -> None:
         self._pid = pid
@@ -135,7 +143,10 @@ class Inside:
                 system_call("setns", home.fileno(), NAMESPACES["net"])
 
     def plug_in(self) -> None:
-        """Its hardware address follows from its address, so that neighbours reach it at once after a restart."""
+        """Connect the container to each of its networks with a veth pair.
+
+        The MAC address is derived from the IP address, so neighbors' ARP caches stay valid after a restart.
+        """
         for number, (at, address) in enumerate(self._addresses.items()):
             name, packed = f"eth{number}", socket.inet_aton(address)
             peer = _link(name, up=False) + _attribute(HARDWARE_ADDRESS, b"\x02\x42" + packed)
@@ -150,7 +161,7 @@ class Inside:
                 _ask_kernel(NEW_LINK, 0, _link(name))
 
     def serve_names(self, known: dict[str, str]) -> None:
-        """Answer at `RESOLVER`."""
+        """Serve DNS for the `known` names at the `RESOLVER` address inside the container."""
         with self._entered():
             self._resolver = resolver = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         resolver.bind((RESOLVER, 53))
@@ -164,7 +175,7 @@ class Inside:
         asyncio.get_running_loop().add_reader(resolver, asked)
 
     async def serve(self, port: int, accepted: Callable[..., Awaitable[None]]) -> None:
-        """Listen on its loopback."""
+        """Listen on a loopback port inside the container, and pass each connection to `accepted`."""
         with self._entered():
             listener = socket.create_server(("127.0.0.1", port))
         self._own_ports.add(port)
@@ -172,23 +183,24 @@ class Inside:
 
     @property
     def address(self) -> str:
-        """Where its neighbours reach it."""
+        """The IP address at which other containers reach this one."""
         return next(iter(self._addresses.values()), "127.0.0.1")
 
     def listening(self, loopback: bool) -> dict[int, str]:
-        """Its TCP ports, each with an address that leads there; with those that only it could reach, if `loopback`.
+        """Return the container's listening TCP ports, each with an address at which it can be reached.
 
-        Its own address is preferred: databases ask for no password from who comes by the loopback.
+        Loopback-only ports are included if `loopback` is set. The container's own address is preferred,
+        because databases often skip authentication for loopback clients.
         """
         found: dict[int, str] = {}
         for table in ("tcp6", "tcp"):
             with (
                 suppress(OSError),
                 Path(f"/proc/{self._pid}/net/{table}").open() as lines,
-            ):  # It has ended, or lacks IPv6.
+            ):  # The container has exited or has no IPv6.
                 next(lines)
                 for _, local, _, state, *_ in map(str.split, lines):
-                    if state != "0A":  # Listeners stand first.
+                    if state != "0A":  # Listening sockets come first.
                         break
                     digits, _, port = local.partition(":")
                     words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
@@ -201,10 +213,10 @@ class Inside:
         return {port: address for port, address in found.items() if port not in self._own_ports}
 
     async def connect(self, address: str, port: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
-        """A socket that is connected there."""
+        """Return a non-blocking socket that is connected to an address inside the container's namespace."""
         protocol = (
             socket.IPPROTO_TCP if kind == socket.SOCK_STREAM else 0
-        )  # By which asyncio knows to send without delay.
+        )  # With this protocol number, asyncio sets TCP_NODELAY.
         with self._entered():
             made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind, protocol)
         try:
@@ -216,7 +228,7 @@ class Inside:
         return made
 
     def close(self) -> None:
-        """Pull its wires."""
+        """Stop the listeners inside the container, and delete its veth pairs."""
         for server in self._servers:
             server.close()
         if self._resolver is not None:
@@ -227,20 +239,20 @@ class Inside:
         os.close(self._namespace)
 
 
-# -- what passes ----------------------------------------------------------------------------------------------
+# -- relays --
 
 
 Passing = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Passage:
-    """The connections of one direction."""
+    """Limits a pod's concurrent connections in one direction to `CONNECTIONS_MAX`."""
 
     def __init__(self) -> None:
         self.open = 0
 
     def bounded(self, serve: Passing) -> Passing:
-        """`serve` for a server: counted, and closed however it ends."""
+        """Wrap a connection handler so that its connections are counted, limited and always closed."""
 
         async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self.open += 1
@@ -248,7 +260,7 @@ class Passage:
                 if self.open <= CONNECTIONS_MAX:
                     await serve(reader, writer)
             except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
-                # Refused, broken off by one side, or the runner ends: the other learns it by the end of its connection.
+                # The connection was refused or reset, or the runner is exiting. Aborting tells the peer.
                 writer.transport.abort()
             finally:
                 self.open -= 1
@@ -257,7 +269,9 @@ class Passage:
         return accepted
 
     def to(self, door: str, first: str = "") -> Passing:
-        """Leads to that socket of the agent."""
+        """Return a handler that relays connections to a Unix socket of the agent, sending `preamble`
+        first.
+        """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             far = await asyncio.open_unix_connection(door, limit=BLOCK_BYTES)
@@ -268,7 +282,7 @@ class Passage:
 
 
 async def join(near: Streams, far: Streams) -> None:
-    """Copy both ways until both have ended."""
+    """Copy data in both directions until both sides have reached end of file."""
     with closing(far[1]):
         await asyncio.gather(_pump(near[0], far[1]), _pump(far[0], near[1]))
 
@@ -281,7 +295,10 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def join_datagrams(near: Streams, far: socket.socket) -> None:
-    """In the stream each stands behind two bytes of length. What finds no room or no listener is lost, as datagrams are."""
+    """Relay between a stream and a UDP socket. In the stream, each datagram has a two-byte length prefix.
+
+    A datagram is dropped if the buffer is full or nothing listens.
+    """
     reader, writer = near
 
     def answered() -> None:

@@ -1,8 +1,10 @@
-"""Where the follower of a household runs: as root of the containers' ids, with nothing in sight but Python and what is kept.
+"""The sandbox for a pod's capture sidecar: root of the containers' IDs, seeing only Python and the volume.
 
-`python jail.py FIRST_ID IDS KEPT EMPTY SHOWN... -- COMMAND...` is started by the runner, which is root of the computer or of the engine's user
-namespace (then FIRST_ID is 0). The follower reads a stranger's databases, so it gets no network, no other processes, and of all
-capabilities only those that keep owners and modes. Standard library only.
+    python jail.py ROOT_HOST_ID ID_COUNT VOLUME_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...
+
+The pod runner starts it as root of the host, or as root of the engine's user namespace, in which case
+ROOT_HOST_ID is 0. The sidecar reads untrusted databases, so it gets no network, sees no other processes, and
+keeps only the capabilities needed to preserve owners and modes. This module uses only the standard library.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ NAMESPACES: Final = {
 }
 KEPT: Final = "/kept"
 CAPABILITIES: Final = (0, 1, 3, 4, 28)
-"""CHOWN, DAC_OVERRIDE, FOWNER, FSETID, LEASE."""
+"""The capabilities that the sidecar keeps: CHOWN, DAC_OVERRIDE, FOWNER, FSETID and LEASE."""
 READ_ONLY, NO_SUID, NO_DEVICES, NO_EXEC, REMOUNT, BIND, MOVE, ALL_PRIVATE = (
     1,
     2,
@@ -39,7 +41,7 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def system_call(name: str, *arguments: object) -> None:
-    """One that Python lacks. Raises `OSError`."""
+    """Call a libc function that Python does not wrap. Raises `OSError` if it returns nonzero."""
     if getattr(_LIBC, name)(*arguments) != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{name}: {os.strerror(number)}")
@@ -53,7 +55,7 @@ def _show(source: str, target: Path, flags: int) -> None:
     target.mkdir(parents=True, exist_ok=True)
     _mount(
         source, target, BIND | 0x4000
-    )  # With what is mounted below, which a user namespace may not uncover.
+    )  # Bind recursively, because a user namespace may not uncover what submounts hide.
     _mount("", target, REMOUNT | BIND | NO_SUID | NO_DEVICES | flags | os.statvfs(target).f_flag & NO_EXEC)
 
 
@@ -93,10 +95,10 @@ def _become(command: list[str], shifted: bool, tell: int, hear: int) -> NoReturn
 
 
 def main(words: list[str]) -> int:
-    """Returns as the command does."""
+    """Run the command in the sandbox and return its exit code."""
     split = words.index("--")
     (first_id, ids, kept, empty, *shown), command = words[:split], words[split + 1 :]
-    command[0] = str(Path(command[0]).resolve())  # A virtual environment is not in sight.
+    command[0] = str(Path(command[0]).resolve())  # A virtual environment is not visible in the sandbox.
     system_call("unshare", NAMESPACES["pid"] | NAMESPACES["net"] | NAMESPACES["ipc"])
     (heard, tell), (hear, answer) = os.pipe(), os.pipe()
     child = os.fork()

@@ -1,7 +1,8 @@
-"""What is mounted into the containers of a household, and how much they may write.
+"""Prepares the mounts of a pod's containers, and measures how much they write.
 
-Volumes lie in the folder that the service keeps, or else die with the replica. Invariants: all of this is laid out while no
-container runs; and no link is followed that an image, a volume or the object has, since the engine would mount whatever it leads to.
+Compose volumes live in the service's volume directory if it has one, and are otherwise deleted with the
+replica. Invariants: mounts are prepared only while no container runs, and no symlink from an image, volume or
+artifact is followed, because the engine would mount whatever it points to.
 """
 
 from __future__ import annotations
@@ -23,28 +24,31 @@ from colla.environments.runtime import check_artifact
 from colla.model.service import VOLUMES, Mount, Program, with_secrets
 
 WRITTEN_BYTES_MAX: Final = 4 << 30
-"""What the containers of a replica may write together that is not kept."""
+"""How much a replica's containers may write in total outside their volumes."""
 FILE_BYTES_MIN: Final = 4096
-"""What an empty file counts: it takes an inode of the disk."""
+"""The size that is charged for an empty file, which still takes an inode."""
 TEXT_BYTES_MAX: Final = 1 << 20
-"""Of content with secrets in it, and of an image's list of users."""
+"""The maximum size of files with secrets, and of an image's user list."""
 LINKS_MAX: Final = 40
 
 
 def bind(source: Path, target: str, read_only: bool) -> dict[str, Any]:
-    """A mount, as Podman is told of it."""
+    """Return the description of a bind mount in the format of Podman's API."""
     options = ["bind", "nodev", "nosuid", "z", "ro" if read_only else "rw"]
     return {"type": "bind", "source": str(source), "destination": target, "options": options}
 
 
 class Files:
-    """The folders of one replica. `first_id` is who root of a container is to this process. Everything raises `OSError`."""
+    """Creates the host files and directories that are mounted into one pod.
+
+    `root_host_id` is the user ID of container root as this process sees it. All methods raise `OSError`.
+    """
 
     def __init__(self, spec: ReplicaSpec, scratch: Path, memory: Path, first_id: int) -> None:
         self._spec, self._scratch, self._memory, self._first_id = spec, scratch, memory, first_id
         self._artifact = check_artifact(spec.artifact)
         kept = kept_folders(spec)
-        # One inside another would be a part of a volume that does not look like one (`plan.has_part_of_volume`).
+        # A nested path would be a volume subpath that `plan.has_volume_subpath` does not detect.
         outer = tuple(f"{one}/" for one in (VOLUMES, *kept)) if spec.specification.programs else ()
         self._kept = {volume_name(ALONE, shown): shown for shown in kept if not shown.startswith(outer)}
         self._made: set[Path] = set()
@@ -52,7 +56,11 @@ class Files:
         self._copied_bytes = 0
 
     def mounts(self, program: Program, etc: dict[str, str]) -> list[dict[str, Any]]:
-        """Make what the program has mounted, and those files of /etc."""
+        """Create the sources of a container's mounts, and return the mounts in the format of Podman's API.
+
+        Args:
+            etc: Additional files to mount in /etc, as name -> content.
+        """
         found = {}
         for name, text in etc.items():
             path = self._scratch / f"{program.name}.{name}"
@@ -85,7 +93,7 @@ class Files:
         for part in self._kept.get(mount.source, f"{VOLUMES}/{mount.source}").split("/")[1:]:
             path /= part
             if path.is_symlink():
-                raise OSError(f"the volume {mount.source} is a link, which is not followed")
+                raise OSError(f"the volume {mount.source} is a symbolic link, which is not allowed")
             if not path.exists():
                 path.mkdir()
                 self._made.add(path)
@@ -93,7 +101,7 @@ class Files:
         return path
 
     def _copy_content(self, mount: Mount) -> Path:
-        """Who name the same content share one copy."""
+        """Copy a mount's content from the artifact. Mounts of identical content share one copy."""
         key = (mount.source, mount.filled, mount.mode, mount.owner)
         if key not in self._content:
             source = within(self._artifact, mount.source)
@@ -113,11 +121,11 @@ class Files:
         longest = max(map(len, self._spec.secrets.values()), default=0)
         held = sum(file.stat().st_size for file in self._memory.iterdir())
         if held + len(text) + text.count("{{secret:") * longest >= TEXT_BYTES_MAX:
-            raise OSError(f"files with secrets in them may have {TEXT_BYTES_MAX >> 20} MiB together")
+            raise OSError(f"files that contain secrets may total at most {TEXT_BYTES_MAX >> 20} MiB")
         path.write_bytes(with_secrets(text, self._spec.secrets).encode(errors="surrogateescape"))
 
     def _copy(self, source: Path, path: Path, owner: tuple[int, int]) -> None:
-        """From the object, which knows no owners."""
+        """Copy recursively from the artifact, which has no owners, and assign `owner`."""
         if source.is_symlink():
             path.symlink_to(source.readlink())
             self._give(path, owner, None)
@@ -134,7 +142,7 @@ class Files:
     def _count(self, size_bytes: int) -> None:
         self._copied_bytes += max(size_bytes, FILE_BYTES_MIN)
         if self._copied_bytes > WRITTEN_BYTES_MAX:
-            raise OSError(f"its mounts would begin with more than {WRITTEN_BYTES_MAX >> 30} GiB")
+            raise OSError(f"the initial content of its mounts exceeds {WRITTEN_BYTES_MAX >> 30} GiB")
 
     def _give(self, path: Path, owner: tuple[int, int], mode: int | None) -> None:
         os.lchown(path, self._first_id + owner[0], self._first_id + owner[1])
@@ -142,7 +150,10 @@ class Files:
             path.chmod(mode)
 
     def seed(self, programs: Iterable[tuple[Program, Image]], root_of: Callable[[str], Path]) -> None:
-        """Fill the volumes that are empty with what an image has in their place, owner and mode too; outer ones first."""
+        """Fill empty volumes with the image's content at their mount points, including owners and modes.
+
+        Outer volumes are seeded first. `mount_root` returns the host path of a container's root file system.
+        """
         wanted = [
             (self._volume(mount), mount, program.name, program.user or image.user)
             for program, image in programs
@@ -154,7 +165,7 @@ class Files:
                 try:
                     self._seed(path, mount, user, root_of(name))
                 except OSError:
-                    shutil.rmtree(path)  # Half a beginning would be kept for ever.
+                    shutil.rmtree(path)  # A partial seed would otherwise be persisted forever.
                     raise
 
     def _is_empty(self, path: Path) -> bool:
@@ -184,7 +195,7 @@ def _text(path: Path) -> str:
 
 
 def resolved(root: Path, path: str) -> Path:
-    """Where the path leads for somebody whose root that is."""
+    """Resolve `path` as if `root` were the root directory, so that no symlink leads outside it."""
     here, left, links = root, path.split("/"), 0
     while left:
         part = left.pop(0)
@@ -193,7 +204,7 @@ def resolved(root: Path, path: str) -> Path:
         elif (here / part).is_symlink():
             links += 1
             if links > LINKS_MAX:
-                raise OSError(f"{path} of the image is a loop of links")
+                raise OSError(f"{path} in the image is a symbolic link loop")
             target = (here / part).readlink()
             here, left = root if target.is_absolute() else here, [*str(target).split("/"), *left]
         else:
@@ -202,7 +213,10 @@ def resolved(root: Path, path: str) -> Path:
 
 
 def _ids(root: Path, user: str) -> tuple[int, int]:
-    """The numbers of `USER[:GROUP]`; root's where the image knows no such user, of which the engine will complain."""
+    """Return the uid and gid for `USER[:GROUP]`.
+
+    An unknown name maps to root; the engine rejects it later.
+    """
     name, _, group = user.partition(":")
     uid, gid = (_entry(root, "/etc/passwd", name) or ["", "", name, "0"])[2:4]
     if group:
@@ -212,14 +226,17 @@ def _ids(root: Path, user: str) -> tuple[int, int]:
 
 
 def _entry(root: Path, table: str, name: str) -> list[str]:
-    """The fields of the user or group that has this name or number in an image; none if it has none."""
+    """Return the fields of a user or group in an image's passwd or group file, or [] if it is missing."""
     file = resolved(root, table)
     lines = (line.split(":") for line in (_text(file) if file.is_file() else "").splitlines())
     return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])
 
 
 def size_of(folders: Iterable[Path], bytes_max: int) -> int:
-    """What is in them takes of the disk; more than `bytes_max` as soon as that is clear, or where folders are too deep to tell."""
+    """Return the disk usage of the directories in bytes.
+
+    The scan stops early and returns more than `bytes_max` once the limit is exceeded or paths are too deep.
+    """
     total, pending = 0, [str(folder) for folder in folders]
     while pending:
         try:
@@ -234,21 +251,21 @@ def size_of(folders: Iterable[Path], bytes_max: int) -> int:
         except OSError as error:
             if error.errno == errno.ENAMETOOLONG:
                 return bytes_max + 1
-            # Else it went, or became something else, meanwhile.
+            # Otherwise the directory was removed or replaced meanwhile.
     return total
 
 
 def free_bytes(folder: Path) -> int:
-    """A measure of the room on its disk that empty files lessen too."""
+    """Return the free space of a directory's file system, counting each free inode as `FILE_BYTES_MIN`."""
     disk = os.statvfs(folder)
     return disk.f_bfree * disk.f_frsize + disk.f_ffree * FILE_BYTES_MIN
 
 
 def nameless_bytes(pids: Iterable[int]) -> int:
-    """What the files take that these processes hold open and that have no name any more."""
+    """Return the disk usage of deleted files that these processes still hold open."""
     found = {}
     for pid in pids:
-        with suppress(OSError):  # It has ended, or closed the file.
+        with suppress(OSError):  # The process exited or closed the file.
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(OSError):
                     file = descriptor.stat()

@@ -1,7 +1,7 @@
-"""What a household runs, what is refused, and what the engine is asked for.
+"""Validates a pod's specification and builds the requests that create its containers.
 
-Invariant: a specification is a stranger's. No path of it leads out of the service's object or its volumes, and no capability
-is given but inside a user namespace.
+Invariant: a specification is untrusted. None of its paths may lead outside the service's artifact or volumes,
+and capabilities are granted only inside a user namespace.
 """
 
 from __future__ import annotations
@@ -39,91 +39,101 @@ from colla.model.service import (
 )
 
 ALONE: Final = "app"
-"""What a single image is called in its household."""
+"""The name of the container in a pod that consists of a single image."""
 FIRST_ID: Final = 0x7000_0000
-"""Who root of a container is on a computer whose agent is root: a range that nobody is given (systemd.io/UIDS-GIDS)."""
+"""The host uid of container root if the agent runs as root.
+
+Its range is unassigned (systemd.io/UIDS-GIDS).
+"""
 IDS: Final = 1 << 20
 NETWORKS_MAX: Final = 32
 OOM_SCORE: Final = 500
-"""When memory runs out the kernel shall end a container rather than its runner, or the owner's own programs."""
+"""Makes the OOM killer prefer a container to its runner and to the owner's own programs."""
 ULIMITS: Final = {"nofile": (65536, 65536), "nproc": (16384, 16384), "core": (0, 0)}
-"""Said, since Podman's own defaults are more than an unprivileged computer allows."""
+"""These are set explicitly, because Podman's defaults exceed what an unprivileged user may set."""
 NEW_NAMESPACES: Final = 0x7E02_0000
-"""The flags of clone(2) that make one."""
+"""The flags of clone(2) that create namespaces."""
 DOOR: Final = "/run/colla-group"
-"""Where a container finds the folder with the group's socket, as programs in a sandbox do."""
+"""The directory with the workload API socket inside a container. It is the same as in the sandbox."""
 DOOR_SOCKET: Final = "group.sock"
 WAYS_PORT: Final = 42_001
-"""Of the first way out, on each container's own loopback."""
+"""The loopback port of the first outbound route in each container. Further routes count up from it."""
 REPORT: Final = "household.json"
 CONFIG_VARIABLE: Final = "COLLA_RUNNER"
-"""Tells the runner where its `Plan` is."""
+"""The environment variable that holds the path of the runner's `PodPlan`."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What the driver tells the runner."""
+    """The configuration that the container driver passes to the pod runner."""
 
     spec: ReplicaSpec
     engine: str
     abilities: Abilities
     engine_variables: dict[str, str]
-    """With which Podman's program finds what its API serves."""
+    """The environment variables with which the `podman` command finds the same storage as its API service."""
     place: str
     endpoint: str
     told: dict[str, str]
-    """Variables that tell every container of the group and of its ways."""
+    """The variables that announce the workload API and the outbound routes to every container."""
     written_bytes_max: int
     way_lines: tuple[str, ...]
-    """What each way begins with; the first one's port is `WAYS_PORT`."""
+    """The line that opens each outbound route's connections, in the order of the routes' ports."""
 
 
 class Report(msgspec.Struct):
-    """What the runner tells the driver, by a file in the replica's folder."""
+    """The pod's status, which the runner writes to a file in the replica's directory for the driver."""
 
     laid: bool = False
     ready: bool = False
-    problem: str = "its containers are being made"
-    """What it waits for, or who is not healthy."""
+    problem: str = "its containers are being created"
+    """What the pod is waiting for or which container is unhealthy, or "" if all is well."""
     firsts: dict[str, Identity] = {}
-    """The first processes of the containers that run."""
+    """The init process of each running container, by container name."""
     freezers: list[str] = []
-    """What somebody has to thaw if the runner is killed."""
+    """The cgroup freezer files that must be thawed if the runner is killed."""
     exit: Exit | None = None
     cleared: bool = False
-    """Nothing is left of the containers."""
+    """Whether all containers have been removed from the engine."""
 
 
 def read_report(place: Path) -> Report:
-    """As it is now."""
+    """Read the pod's current report from the replica's directory, or return an initial one."""
     try:
         return msgspec.json.decode((place / REPORT).read_bytes(), type=Report)
-    except (FileNotFoundError, msgspec.DecodeError):  # Not yet written, or the power failed.
+    # The report is not written yet, or was lost in a power failure.
+    except (FileNotFoundError, msgspec.DecodeError):
         return Report()
 
 
 def in_memory(replica: str) -> Path:
-    """The replica's folder for what has secrets in it."""
+    """Return the replica's directory in /dev/shm for files that contain secrets."""
     return Path(f"/dev/shm/colla-replica-{replica}")
 
 
 def ports_of(spec: ReplicaSpec) -> tuple[Port, ...]:
-    """The ways in."""
+    """Return the ports that the pod exposes. A single image has one default port."""
     return spec.specification.ports if spec.specification.programs else (Port(ALONE),)
 
 
 def front_door(spec: ReplicaSpec) -> Port | None:
-    """Where the replica's endpoint leads; a household of workers has none."""
+    """Return the port behind the replica's endpoint: the first that is not UDP. A pod of workers has none."""
     return next((port for port in ports_of(spec) if port.protocol != "udp"), None)
 
 
 def first_program(spec: ReplicaSpec) -> str:
-    """Who is meant where nobody is named."""
+    """Return the name of the container to use when none is specified: the primary port's, or the first."""
     door = front_door(spec)
     return door.program if door else spec.specification.programs[0].name
 
 
 def programs_of(spec: ReplicaSpec) -> list[tuple[Program, Image]]:
-    """The containers, each behind those that it waits for, with their secrets and what their images add. Raises `EnvironmentFault`."""
+    """Return the pod's validated containers and images in dependency order.
+
+    Secrets are substituted, and each image's defaults are applied.
+
+    Raises:
+        EnvironmentCallError: The specification or an image is invalid.
+    """
     artifact = check_artifact(spec.artifact)
     said = spec.specification.programs or (_alone(spec, read_image(artifact)),)
     programs = {program.name: program for program in said}
@@ -133,13 +143,13 @@ def programs_of(spec: ReplicaSpec) -> list[tuple[Program, Image]]:
         *(port.program for port in ports_of(spec)),
     ]
     if missing := [name for name in named if name not in programs]:
-        raise _refused(f"It names a container {missing[0]}, and has none of that name")
+        raise _refused(f"The service refers to a container {missing[0]}, which it does not define")
     if len(programs) < len(said) or len({name for one in said for name in one.networks}) > NETWORKS_MAX:
-        raise _refused(f"Two of its containers have one name, or it has more than {NETWORKS_MAX} networks")
+        raise _refused(f"The service has two containers with the same name, or more than {NETWORKS_MAX} networks")
     try:
         order = list(graphlib.TopologicalSorter(waits).static_order())
     except graphlib.CycleError as error:
-        raise _refused(f"Its containers wait for each other: {', '.join(error.args[1])}") from None
+        raise _refused(f"The service's containers have a dependency cycle: {', '.join(error.args[1])}") from None
     found = []
     for name in order:
         image = read_image(within(artifact, programs[name].folder))
@@ -152,7 +162,7 @@ def programs_of(spec: ReplicaSpec) -> list[tuple[Program, Image]]:
 def _alone(spec: ReplicaSpec, image: Image) -> Program:
     port = spec.specification.env.get("PORT") or str(image.port)
     if not (port.isdecimal() and 0 < int(port) < 65536):
-        raise fault("port_malformed", f"PORT={port!r} is no port.", "Give a number from 1 to 65535.")
+        raise fault("port_malformed", f"PORT={port!r} is not a valid port.", "Use a number from 1 to 65535.")
     kept = kept_folders(spec)
     env = {"PORT": port, "HOST": "127.0.0.1"} | ({DATA_VARIABLE: kept[0]} if kept else {})
     return Program(
@@ -167,13 +177,13 @@ def _alone(spec: ReplicaSpec, image: Image) -> Program:
 
 
 def kept_folders(spec: ReplicaSpec) -> list[str]:
-    """What a single image keeps beside its volumes, by where it finds them."""
+    """Return the container paths that a single image persists besides the volumes that it declares."""
     keeps = spec.specification.keeps
     return [f"/{place_of(folder)}" for folder in keeps.folders if folder != VOLUMES] if keeps else []
 
 
 def volume_name(program: str, target: str) -> str:
-    """Of a volume that nobody has named: the same on every computer and in every version."""
+    """Return the name of a container's anonymous volume, which is the same on every node and version."""
     words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
     return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
 
@@ -205,7 +215,7 @@ def _check(program: Program, artifact: Path) -> None:
         f"the limit {name}" for name in program.ulimits if not hasattr(resource, f"RLIMIT_{name.upper()}")
     ]
     if is_of_the_kernel(program.workdir):
-        wrong.append(f"{program.workdir} to work in")
+        wrong.append(f"{program.workdir} as its working directory")
     for mount in program.mounts:
         if mount.target == "/" or is_of_the_kernel(mount.target):
             wrong.append(f"a mount at {mount.target}")
@@ -213,7 +223,7 @@ def _check(program: Program, artifact: Path) -> None:
             wrong.append(f"a volume called {mount.source!r}")
         within(artifact, mount.source if mount.kind == "content" else mount.seed)
     if program.network_of and has_part_of_volume(program):
-        wrong.append("both a part of a volume and another's network")
+        wrong.append("both a volume subpath and another container's network")
     for address in program.extra_hosts.values():
         try:
             ipaddress.ip_address(address)
@@ -225,12 +235,16 @@ def _check(program: Program, artifact: Path) -> None:
 
 
 def has_part_of_volume(program: Program) -> bool:
-    """Such a part is mounted only while no container runs: one could make a link of it that leads anywhere (CVE-2017-1002101)."""
+    """Return whether the container mounts a subdirectory of a volume.
+
+    Such a mount is made only while no container runs, since one could replace it with a symlink
+    (CVE-2017-1002101).
+    """
     return any(mount.kind == "volume" and "/" in mount.source for mount in program.mounts)
 
 
 def within(artifact: Path, path: str) -> Path:
-    """That file or folder of the service's object. Raises `EnvironmentFault`."""
+    """Resolve a path in the artifact. Raises `EnvironmentCallError` if it is missing or leads outside."""
     found = Path(os.path.realpath(artifact / path.replace("\0", "?")))
     if not found.is_relative_to(artifact) or not found.exists():
         raise _refused(f"{path[:100]!r} is not among the service's files")
@@ -238,12 +252,12 @@ def within(artifact: Path, path: str) -> Path:
 
 
 def stop_signal(program: Program) -> int:
-    """By which it is asked to end. Raises `EnvironmentFault`."""
+    """Return the number of the signal that stops the container. Raises `EnvironmentCallError` if invalid."""
     name, _, more = (program.stop_signal.upper().removeprefix("SIG") or "TERM").partition("+")
     number = int(name) if name.isdecimal() else signal.Signals.__members__.get(f"SIG{name}", 0)
     number += int(more) if more.isdecimal() else 0
     if not 0 < number < signal.NSIG:
-        raise _refused(f"{program.stop_signal[:20]} of the container {program.name} is no signal")
+        raise _refused(f"The stop signal {program.stop_signal[:20]} of the container {program.name} is not a valid signal")
     return number
 
 
@@ -251,11 +265,11 @@ def _refused(why: str) -> Exception:
     return fault("pod_malformed", f"{why}.", "Change its Compose file, and deploy again.")
 
 
-# -- what the engine is asked for -----------------------------------------------------------------------------
+# -- requests to the engine --
 
 
 def bounds_of(plan: Plan, program: Program) -> dict[LimitName, float]:
-    """Of one container: its own, and never more than all together may have."""
+    """Return a container's enforceable limits: its own, capped by the service's and the contributed CPUs."""
     every = [plan.spec.specification.limits.bounds, program.limits.bounds]
     if 0 < plan.spec.cpus_given < (os.cpu_count() or 1):
         every.append({"cpus": max(plan.spec.cpus_given, 0.01)})
@@ -269,7 +283,7 @@ def _variables(plan: Plan, program: Program) -> dict[str, str]:
 
 
 def _ulimits(program: Program) -> list[tuple[str, int, int]]:
-    """No more than this process could have itself."""
+    """Return the container's ulimits as (name, soft, hard), capped by this process's hard limits."""
     found = []
     for name, wanted in (ULIMITS | program.ulimits).items():
         own = resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))[1]
@@ -283,7 +297,10 @@ def _ulimits(program: Program) -> list[tuple[str, int, int]]:
 def of_podman(
     plan: Plan, program: Program, image: Image, mounts: list[dict[str, Any]], first_id: int
 ) -> dict[str, Any]:
-    """A container without any network, which the runner gives it. Without root (`first_id` 0) the engine is in a user namespace itself."""
+    """Build the body of Podman's request to create a container. The runner adds the network afterward.
+
+    A `root_host_id` of 0 means rootless Podman, which already runs in a user namespace.
+    """
     bounds = bounds_of(plan, program)
     limits: dict[str, Any] = {}
     if memory := int(bounds.get("memory_bytes", 0)):
@@ -308,7 +325,7 @@ def of_podman(
         "netns": {"nsmode": "none"},
         "use_image_hosts": True,
         "use_image_resolve_conf": True,
-        # Programs in images like to listen on 80, as nobody in particular.
+        # Many images listen on port 80 as an unprivileged user.
         "sysctl": {"net.ipv4.ip_unprivileged_port_start": "0"} | program.sysctls,
         "mounts": mounts,
         "image_volume_mode": "ignore",
@@ -330,7 +347,7 @@ def of_podman(
         "stop_timeout": 0,
     }
     if not is_root(program.user or image.user):
-        # Podman would give what is added to any user; with Docker only root has it.
+        # Podman would grant added capabilities to any user, whereas Docker grants them only to root.
         asked["cap_add"] = []
         asked["cap_drop"] = [
             name for name in USUAL_CAPABILITIES + FURTHER_CAPABILITIES if name not in program.capabilities
@@ -347,13 +364,16 @@ def of_podman(
 
 
 def is_root(user: str) -> bool:
-    """Whether `USER[:GROUP]` means root."""
+    """Return whether a `USER[:GROUP]` string means root."""
     return user.partition(":")[0] in ("", "0", "root")
 
 
 def without_namespaces(system_calls: bytes) -> bytes:
-    """Podman's filter, but that nobody makes namespaces, as with Docker: in one of its own a program has all capabilities, and
-    reaches much more of the kernel. What the filter does not name does not exist, so that libraries go from clone3 back to clone."""
+    """Return Podman's seccomp profile (JSON), changed to forbid creating namespaces, as Docker's does.
+
+    In its own namespace a program has all capabilities and reaches much more of the kernel. Unlisted calls
+    fail with ENOSYS, so libraries fall back from clone3 to clone.
+    """
     profile = msgspec.json.decode(system_calls)
     for rule in profile["syscalls"]:
         rule["names"] = [
@@ -365,7 +385,11 @@ def without_namespaces(system_calls: bytes) -> bytes:
 
 
 def of_docker(plan: Plan, program: Program, image: Image, door: Path | None) -> dict[str, Any]:
-    """Docker has no user namespace for one container: nothing may be done there but compute, answer, and write a little to memory."""
+    """Build the body of Docker's request to create a container.
+
+    Docker has no per-container user namespace, so the container gets no capabilities, no network, a read-only
+    root and a small tmpfs.
+    """
     bounds = bounds_of(plan, program)
     host = {
         "NetworkMode": "none",

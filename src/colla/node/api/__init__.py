@@ -1,4 +1,7 @@
-"""All that the local API can do: one `Route` each, in one module per area. `routes` says what that is, and serves them."""
+"""The route table of the local API, with one module per area.
+
+The `routes` module defines what a route is and serves the table.
+"""
 
 from typing import Any, Final
 

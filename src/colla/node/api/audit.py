@@ -1,4 +1,4 @@
-"""The route that tells what was done in a group, and the advice that follows from it: which secrets to renew."""
+"""The audit log route, and warnings about secrets to rotate after a node has left the group."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from colla.node.api.passes import pass_history
 from colla.node.api.routes import Call, Routes
 
 MOMENT_MS_MAX = 10**14
-"""Others may write any time; a calendar does not have all."""
+"""Upper bound for timestamps. Other nodes can write any value, but dates have a limited range."""
 
 routes = Routes()
 
 
 @routes.get("audit")
 async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
-    """Who was let in by whom, roles, removals, passes, commands beside replicas and keys given, oldest first."""
+    """List the audit log, oldest entry first.
+
+    The log covers joins, role changes, removals, access tokens, exec commands and the sharing of secret keys.
+    """
     roster = call.core.membership.roster
 
     def line(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditLine:
@@ -37,7 +40,10 @@ async def _audit(call: Call[None]) -> tuple[types.AuditLine, ...]:
 
 
 def renewals(core: Core) -> tuple[str, ...]:
-    """A warning for each service of this member (of anybody, for an administrator) with secrets that left the group."""
+    """Return a warning for each service whose secrets a former node of the group could read.
+
+    Only services that the local member owns are included, or all services for an administrator.
+    """
     roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
     if me is None or not roster.former_nodes:
         return ()
@@ -51,7 +57,6 @@ def renewals(core: Core) -> tuple[str, ...]:
             who = ", ".join(sorted({roster.called[node] for nodes in gone.values() for node in nodes}))
             shown = core.shown_name(service)
             warnings.append(
-                f"Secrets of {shown} may have left the group with {who}. Change them where they are checked,"
-                f" then: `colla secret set {shown} {names}`."
+                f"Secrets of {shown} were readable on nodes that have left the group: {who}. Rotate the credentials, then run `colla secret set {shown} {names}`."
             )
     return tuple(warnings)

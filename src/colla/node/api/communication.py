@@ -1,4 +1,4 @@
-"""Routes about messages and events, and about who is here."""
+"""API routes for messages between members, group events and member presence."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ from colla.node.api.routes import WRITE_ERRORS, Call, NodeParts, Routes
 from colla.node.runner import wall_s
 
 WAIT_S: Final = 20.0
-"""A stream asks the agents anew so often; they answer at once when there is something."""
+"""How long one long-poll request to the core waits. The core responds as soon as it has results."""
 RESTING_S: Final = 1.0
-"""While the agents start again (a full disk, a fault) a stream waits so long before it asks again."""
+"""How long a stream waits before it retries while the core restarts (full disk, internal error)."""
 EMPTY_PAUSE_S: Final = 0.1
-"""After an answer without news: where too many wait already, the agents answer at once."""
+"""The delay after an empty result. It prevents a busy loop when the core has too many long polls."""
 PASSING: Final = ("disk_failed", "internal", "timeout", "busy")
 PRESENCE_AT_MOST_S: Final = 1.0
-"""What changes without a notice (a contribution, a name) is seen this late."""
+"""The longest delay until a change that raises no node event (a contribution, a name) is noticed."""
 
 routes = Routes()
 
@@ -59,10 +59,10 @@ routes = Routes()
     "messages", "not_found", "bad_usage", "empty_message", "too_large", "too_many_recipients", *WRITE_ERRORS
 )
 async def _send(call: Call[types.SendRequest]) -> types.SendAnswer:
-    """Send a text to members: at once to those here, to the others when they return."""
+    """Send a message to members. Offline recipients receive it when they come back online."""
     body = call.body
     if body.to_all == bool(body.to):
-        raise CollaError("bad_usage", "Name the members who shall get the message, or send it to all.")
+        raise CollaError("bad_usage", "Specify either a list of recipients or all members, but not both.")
     to = tuple(call.member(name) for name in body.to)
     reply_to = _id(body.reply_to) if body.reply_to else b""
     sent: MessageSent = await call.ask(SendMessage(to, body.text, reply_to))
@@ -71,7 +71,7 @@ async def _send(call: Call[types.SendRequest]) -> types.SendAnswer:
 
 @routes.get("messages")
 async def _messages(call: Call[types.MessagesQuery]) -> types.MessagesReport:
-    """Messages to this member behind a place, or sent by this member."""
+    """List the local member's received or sent messages, starting after a cursor."""
     body = call.body
     found: MessagesFound = await call.ask(FindMessages(body.after, body.sent, body.unread, body.limit))
     reports = tuple(_reports(call, found.messages, sent=body.sent))
@@ -80,7 +80,7 @@ async def _messages(call: Call[types.MessagesQuery]) -> types.MessagesReport:
 
 @routes.get("messages/follow")
 async def _follow_messages(call: Call[types.MessagesQuery]) -> AsyncIterator[types.MessageReport]:
-    """Messages behind a place, then each new one as it comes."""
+    """Stream the messages after a cursor, followed by new messages as they arrive."""
     body, after = call.body, call.body.after
     while not call.node.stop_wanted.is_set():
         request = FindMessages(after, body.sent, body.unread, body.limit, WAIT_S)
@@ -96,7 +96,7 @@ async def _follow_messages(call: Call[types.MessagesQuery]) -> AsyncIterator[typ
 
 @routes.post("messages/read", *WRITE_ERRORS)
 async def _mark_read(call: Call[types.MarkReadRequest]) -> types.MarkReadAnswer:
-    """These messages were read; their authors are told."""
+    """Mark messages as read and send read receipts to their senders."""
     marked: MarkedRead = await call.ask(MarkRead(tuple(_id(one) for one in call.body.messages)))
     return types.MarkReadAnswer(marked.count)
 
@@ -127,7 +127,7 @@ def _reports(
             reply_to=message.content.reply_to.hex() if message.content is not None else "",
             read=message.read,
             readable=message.content is not None,
-            # Whoever has read it got it, whatever became of the first receipt.
+            # A read receipt implies delivery, even if the delivery receipt was lost.
             delivered_s=read | delivered,
             read_s=read,
         )
@@ -138,7 +138,7 @@ def _reports(
 
 @routes.post("events", "bad_topic", "too_large", *WRITE_ERRORS)
 async def _publish(call: Call[types.PublishRequest]) -> types.PublishAnswer:
-    """Publish an application's event."""
+    """Publish an application event to the group."""
     data = msgspec.json.encode(call.body.data)
     published: EventPublished = await call.ask(PublishEvent(call.body.topic, data))
     return types.PublishAnswer(published.event.hex(), published.copies)
@@ -146,14 +146,14 @@ async def _publish(call: Call[types.PublishRequest]) -> types.PublishAnswer:
 
 @routes.get("events", "bad_subscriber", "busy")
 async def _events(call: Call[types.EventsQuery]) -> types.EventsReport:
-    """Events of the group and of applications behind a place, or behind where a subscriber is."""
+    """List group and application events after a cursor, or after a subscriber's stored cursor."""
     found: EventsFound = await call.ask(_asked(call.body, call.body.after, 0.0))
     return types.EventsReport(tuple(_event(call, event) for event in found.events), found.place, found.last)
 
 
 @routes.get("events/follow", "bad_subscriber", "busy")
 async def _follow_events(call: Call[types.EventsQuery]) -> AsyncIterator[types.EventReport]:
-    """Events behind a place, or behind where a subscriber is, then each new one as it comes."""
+    """Stream the events after a cursor or a subscriber's stored cursor, followed by new events."""
     body, after = call.body, call.body.after
     while not call.node.stop_wanted.is_set():
         found: EventsFound | None = await _patiently(call, _asked(body, after, WAIT_S))
@@ -161,7 +161,7 @@ async def _follow_events(call: Call[types.EventsQuery]) -> AsyncIterator[types.E
             continue
         for event in found.events:
             yield _event(call, event)
-        # From here on by place: the subscriber's own cursor moves only as it says what it has taken.
+        # Continue by explicit cursor, because the subscriber's cursor advances only when it acknowledges.
         body, after = msgspec.structs.replace(body, subscriber=""), found.place
         if not found.events:
             await asyncio.sleep(EMPTY_PAUSE_S)
@@ -193,21 +193,21 @@ def _event(call: Call[Any], event: FoundEvent) -> types.EventReport:
 
 @routes.post("subscribers/{name}/ack", "not_found")
 async def _taken(call: Call[types.TakenRequest]) -> types.SubscriberReport:
-    """The subscriber has taken all events up to a place."""
+    """Acknowledge all events up to a cursor on behalf of a subscriber."""
     subscriber: Subscriber = await call.ask(TakeEvents(call.path["name"], call.body.place))
     return types.SubscriberReport(subscriber.name, subscriber.place)
 
 
 @routes.get("subscribers")
 async def _subscribers(call: Call[None]) -> tuple[types.SubscriberReport, ...]:
-    """The subscribers of this computer, and up to where each has taken the events."""
+    """List this node's event subscribers and the cursor that each has acknowledged."""
     every = call.core.happenings.subscribers.all()
     return tuple(types.SubscriberReport(name, place) for name, place in sorted(every.items()))
 
 
 @routes.delete("subscribers/{name}", "not_found")
 async def _forget(call: Call[None]) -> types.SubscriberReport:
-    """Forget where a subscriber was."""
+    """Remove a subscriber and its stored cursor."""
     subscriber: Subscriber = await call.ask(ForgetSubscriber(call.path["name"]))
     return types.SubscriberReport(subscriber.name, subscriber.place)
 
@@ -216,7 +216,7 @@ async def _forget(call: Call[None]) -> types.SubscriberReport:
 
 
 def _presence_reports(node: NodeParts) -> tuple[types.PresenceReport, ...]:
-    """All members, by name."""
+    """Return the presence of all members, sorted by name."""
     nodes = node.core.membership.nodes()
     reports = [
         _presence_of(node, member, [info for info in nodes if info.member == member.id])
@@ -251,17 +251,17 @@ def _presence_of(node: NodeParts, member: MemberInfo, computers: list[NodeInfo])
 
 @routes.get("presence")
 async def _presence(call: Call[None]) -> tuple[types.PresenceReport, ...]:
-    """Who is here, since when and where, and who was here when."""
+    """List each member's online status, nodes and the time when the member was last seen."""
     return _presence_reports(call.node)
 
 
 @routes.get("presence/follow")
 async def _follow_presence(call: Call[None]) -> AsyncIterator[types.PresenceReport]:
-    """Every member as it is now, then each one again when something about it changes."""
+    """Stream the presence of every member, followed by an update whenever it changes."""
     told: dict[str, types.PresenceReport] = {}
     while not call.node.stop_wanted.is_set():
         for report in _presence_reports(call.node):
-            # Time alone is no news.
+            # A change of the timestamps alone is not worth an update.
             news = msgspec.structs.replace(report, seen_s=0.0, since_s=0.0)
             if told.get(report.member) != news:
                 told[report.member] = news
@@ -269,11 +269,11 @@ async def _follow_presence(call: Call[None]) -> AsyncIterator[types.PresenceRepo
         await call.node.notices.news(PRESENCE_AT_MOST_S)
 
 
-# -- shared -------------------------------------------------------------------------------------------------
+# -- helpers ------------------------------------------------------------------------------------------------
 
 
 async def _patiently(call: Call[Any], request: Request) -> Any:
-    """Ask, whatever passing trouble the agents have; None when there is no answer yet."""
+    """Submit a request to the core. After a transient error, pause and return None."""
     try:
         return await call.ask(request)
     except CollaError as error:
@@ -285,13 +285,13 @@ async def _patiently(call: Call[Any], request: Request) -> Any:
 
 def _id(text: str) -> bytes:
     try:
-        return parse_hex(text, RANDOM_ID_BYTES, "message's id")
+        return parse_hex(text, RANDOM_ID_BYTES, "message id")
     except ValueError as error:
         raise CollaError("bad_request", str(error)) from None
 
 
 def _json(data: bytes) -> Any:
-    """What an application published; a program of another version may have written what is no JSON."""
+    """Decode an event's JSON payload. Return None if it is not JSON, as another version may write."""
     try:
         return msgspec.json.decode(data) if data else None
     except msgspec.DecodeError:

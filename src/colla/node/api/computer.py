@@ -1,4 +1,4 @@
-"""Routes about this computer: its node, what it gives, its execution environments, what happens on it, and its end."""
+"""API routes for the local node: status, contribution, environments, events and shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ routes = Routes()
 
 @routes.get("node")
 async def node_report(call: Call[None]) -> types.NodeReport:
-    """This computer's node."""
+    """Get the status of the local node."""
     node = call.node
     core, settings = node.core, node.settings.now
     me = core.identity
@@ -71,14 +71,14 @@ def _has(node: NodeParts) -> types.ComputerHas:
 
 @routes.get("doctor")
 async def _doctor(call: Call[None]) -> tuple[types.DoctorLine, ...]:
-    """What the node sees of its own health and connections."""
+    """Run the node's health and connectivity checks."""
     await call.node.router.asked()
     return tuple(_doctor_lines(call.node))
 
 
 @routes.get("node/events")
 async def _notices(call: Call[types.NoticesQuery]) -> AsyncIterator[types.NoticeReport]:
-    """What happened on this node since a moment; then, unless it shall end there, what happens, as it happens."""
+    """Stream this node's events after a given time, and with `follow` also new events."""
     body = call.body
     following = call.node.notices.follow() if body.follow else _as_stream(call.node.notices.kept())
     async for report in following:
@@ -93,21 +93,21 @@ async def _as_stream(reports: Sequence[types.NoticeReport]) -> AsyncIterator[typ
 
 @routes.post("contribute", "bad_contribution")
 async def _contribute(call: Call[types.ContributeRequest]) -> types.ContributeAnswer:
-    """Decide anew what this computer gives; takes effect at once."""
+    """Change the resources that this node contributes. The change takes effect immediately."""
     done = await call.node.contribute(call.body.contribution)
     return types.ContributeAnswer(done.contribution, done.replicas_left)
 
 
 @routes.post("connect")
 async def _connect(call: Call[types.ConnectRequest]) -> types.Done:
-    """Try to reach a node of the group at this address."""
+    """Try to connect to a node of the group at the given address."""
     await call.ask(Reconnect(call.body.address))
     return types.Done()
 
 
 @routes.post("leave", "last_administrator")
 async def _leave(call: Call[types.LeaveRequest]) -> types.Done:
-    """Leave the group with this computer, for good, and stop its node."""
+    """Remove this node from the group permanently and stop it."""
     await call.node.leave(at_once=call.body.now, anyway=call.body.anyway)
     call.node.put_aside = call.body.put_aside
     return types.Done()
@@ -115,7 +115,7 @@ async def _leave(call: Call[types.LeaveRequest]) -> types.Done:
 
 @routes.post("shutdown")
 async def _shut_down(call: Call[types.ShutDownRequest]) -> types.Done:
-    """Stop the node; it comes back with `colla up`."""
+    """Stop the node. `colla up` starts it again."""
     call.node.keep_replicas = call.body.keep_replicas
     call.node.stop_wanted.set()
     return types.Done()
@@ -123,7 +123,7 @@ async def _shut_down(call: Call[types.ShutDownRequest]) -> types.Done:
 
 @routes.get("environments")
 async def _environments(call: Call[None]) -> tuple[types.EnvironmentReport, ...]:
-    """The execution environments that this computer gives or has attached."""
+    """List the execution environments that this node contributes or has registered."""
     programs = {program.kind: program.command for program in call.node.settings.now.programs}
     kinds = sorted({*programs, *call.core.contribution.environments})
     return tuple(_environment(call.node, kind, programs.get(kind, ())) for kind in kinds)
@@ -131,14 +131,14 @@ async def _environments(call: Call[None]) -> tuple[types.EnvironmentReport, ...]
 
 @routes.post("environments", "bad_program", "kind_taken", "too_many_environments")
 async def _attach(call: Call[types.AttachRequest]) -> types.EnvironmentReport:
-    """Attach the environment that a command starts, and give its kind from now on."""
+    """Register the custom execution environment that a command starts, and contribute it."""
     command = tuple(call.body.command)
     return _environment(call.node, await call.node.programs.attach(command), command)
 
 
 @routes.delete("environments/{kind}", "not_found")
 async def _detach(call: Call[None]) -> types.Done:
-    """Give the kind no longer and forget its program; its replicas here stop."""
+    """Remove a custom execution environment and stop its replicas on this node."""
     await call.node.programs.detach(call.path["kind"])
     return types.Done()
 
@@ -179,16 +179,16 @@ def _environment(node: NodeParts, kind: str, command: tuple[str, ...]) -> types.
 
 
 def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
-    """Health and connections as this node sees them."""
+    """Return the results of all health and connectivity checks of this node."""
     core = node.core
     lines = _connections(node) + _reachability(node) + findings(core) + node.damages.lines(core, node.objects)
     for kind in core.contribution.environments:
         if kind in node.replicas.kinds():
-            lines.append(types.DoctorLine("ok", f"environment {kind}", "It is attached and works."))
+            lines.append(types.DoctorLine("ok", f"environment {kind}", "The environment is running."))
         else:
             lines.append(
                 types.DoctorLine(
-                    "problem", f"environment {kind}", "It does not start.", "`colla node logs` tells why."
+                    "problem", f"environment {kind}", "The environment failed to start.", "Run `colla node logs` to see why."
                 )
             )
     if (trouble := node.runner.trouble) is not None and not core.own.disk_full:
@@ -197,53 +197,53 @@ def _doctor_lines(node: NodeParts) -> list[types.DoctorLine]:
     if drops:
         shown = ", ".join(f"{why} {count}" for why, count in sorted(drops.items()))
         lines.append(
-            types.DoctorLine("ok", "dropped", f"Refused or lost on the way since the start: {shown}.")
+            types.DoctorLine("ok", "dropped", f"Connections and messages refused or dropped since the node started: {shown}.")
         )
     return lines
 
 
 def _connections(node: NodeParts) -> list[types.DoctorLine]:
-    """Who is here, and how this computer is linked with them."""
+    """Check which nodes are online and how this node is connected to them."""
     core, links = node.core, node.links
     others = [info for info in core.membership.nodes() if info.id != core.identity.node]
     present = [info for info in others if core.presence.is_present(info.id)]
     lines = []
-    text = f"{len(present)} of {len(others)} other computers of the group are here."
+    text = f"{len(present)} of {len(others)} other nodes are online."
     if present or not others:
         lines.append(types.DoctorLine("ok", "group", text))
     else:
-        hint = "Is this computer online? `colla node connect ADDRESS` tries another address."
+        hint = "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
         lines.append(types.DoctorLine("warning", "group", text, hint))
     relayed = [info.name for info in present if (path := links.path(info.id)) is not None and not path.direct]
     if relayed:
-        text = f"Reached through a relay, not directly: {', '.join(sorted(relayed))}."
+        text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
         lines.append(types.DoctorLine("ok", "links", text))
     unreached = dict.fromkeys(links.unreached())
     apart = sorted(info.name for info in present if info.id in unreached)
     if apart:
-        text = f"They are here, but no link from this computer gets through to them: {', '.join(apart)}."
+        text = f"These nodes are online, but this node cannot connect to them: {', '.join(apart)}."
         lines.append(types.DoctorLine("warning", "links", text, _relay_hint(node)))
     if not relayed and not apart:
-        lines.append(types.DoctorLine("ok", "links", "All open links are direct."))
+        lines.append(types.DoctorLine("ok", "links", "All open connections are direct."))
     return lines
 
 
 def _reachability(node: NodeParts) -> list[types.DoctorLine]:
-    """How others get through to this computer."""
+    """Check whether other nodes can connect to this node."""
     lines = [reachable_line(node), *introducer_lines(node)]
     for url in node.relaying.refused:
-        text = f"The relay {url} is not used: it has no address of the Internet, or one of this computer's networks."
+        text = f"The relay {url} is not used because its address is not public or belongs to one of this node's networks."
         lines.append(
-            types.DoctorLine("warning", "relay", text, f"Its owner names a public one: {RELAY_COMMAND}.")
+            types.DoctorLine("warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}.")
         )
     if node.relaying.problem:
         lines.append(
-            types.DoctorLine("problem", "relay", node.relaying.problem, "It is tried again by itself.")
+            types.DoctorLine("problem", "relay", node.relaying.problem, "The node retries automatically.")
         )
     return lines
 
 
 def _relay_hint(node: NodeParts) -> str:
     if members_relays(node):
-        return "They do not get through to the relays of the group either, or only just began to use them."
-    return f"A computer of the group with a public address can carry the packets: there, {RELAY_COMMAND}."
+        return "They cannot reach the group's relays either, or have only just started to use them."
+    return f"A node with a public address can relay the traffic. Run {RELAY_COMMAND} on that node."

@@ -1,6 +1,7 @@
-"""Routes about what services keep: how it stands, going back, taking it away, deciding where seats cannot (decision 0051).
+"""API routes for volumes: status, snapshots, restore, export and forced failover (decision 0051).
 
-Each works on any computer that may ask: what needs a seat or the pen is an errand to the computer that has it.
+Every route works on any authorized node. An operation that needs a volume replica or the primary is sent to
+that node as an RPC.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ PEN_WAIT_S: Final = 60.0
 PEN_LOOK_S: Final = 0.2
 CAPTURE_WAIT_S: Final = 2.0
 MOMENT_S: Final = 2.0
-"""A copy that lacks more than this lacks more than the last moment."""
+"""A volume replica that lags by more than this would lose more than the last few writes."""
 NAME_STEM_MAX: Final = 55
-"""Leaves room in a service's name for `-old` and a number."""
+"""Leaves space in a clone's name for the suffix `-old` and a number."""
 
 routes = Routes()
 _READING = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
@@ -55,7 +56,7 @@ _REPLACING = (*_READING, "no_primary", *WRITE_ERRORS)
 
 
 class Found(NamedTuple):
-    """A state: which computer gives it, and what that calls it."""
+    """A snapshot, a branch or the live contents (empty `name`) of a volume, and the node that serves it."""
 
     node: NodeId
     name: str
@@ -64,7 +65,7 @@ class Found(NamedTuple):
 
 def _keeps(service: Service) -> Keeps:
     if service.specification.keeps is None:
-        raise CollaError("no_volume", f"{service.name} keeps no folder.", "Deploy it with --volume FOLDER.")
+        raise CollaError("no_volume", f"{service.name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one.")
     return service.specification.keeps
 
 
@@ -81,7 +82,7 @@ async def _status(call: Call[Any], service: Service) -> DataStatus:
 
 
 def _having(status: DataStatus) -> dict[NodeId, SeatContents]:
-    """Who is here and has data: the pen's holder first, then the newest."""
+    """Return the online volume replicas that hold data: the primary first, then the most recent."""
     found = [
         (one.node, one.contents) for one in status.seats if one.contents and one.contents.position.number
     ]
@@ -93,11 +94,11 @@ def _newest(service: Service, status: DataStatus) -> NodeId:
         if node:
             return node
     hint = f"`colla volume inspect {service.name}` shows which nodes have it."
-    raise CollaError("unreachable", f"No computer that is here has the data of {service.name}.", hint)
+    raise CollaError("unreachable", f"No online node has the volume of {service.name}.", hint)
 
 
 def _branches(status: DataStatus) -> dict[str, tuple[list[NodeId], Branch]]:
-    """By their names, the newest first, each with who has it."""
+    """Map each branch name to the nodes that hold the branch and its details, newest first."""
     told = [(seat.node, one) for seat in status.seats if seat.contents for one in seat.contents.branches]
     found: dict[str, tuple[list[NodeId], Branch]] = {}
     for node, branch in sorted(told, key=lambda one: -one[1].made_ms):
@@ -114,14 +115,18 @@ async def _find(call: Call[Any], service: Service, state: str) -> Found:
         return Found(_newest(service, status), "")
     if branch := _branches(status).get(state):
         return Found(branch[0][0], state)
-    hint = f"`colla snapshot ls {service.name}` lists them; a branch, while its computer is here."
-    raise CollaError("not_found", f"{service.name} has no cut or branch called {state!r}.", hint)
+    hint = f"Run `colla snapshot ls {service.name}` to list them. A branch is listed only while its node is online."
+    raise CollaError("not_found", f"{service.name} has no snapshot or branch named {state!r}.", hint)
 
 
 async def _secrets(
     call: Call[Any], service: Service, cut: Cut | None
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Those of the cut's time, or of now: the values that the owner can read here, and the names of the others."""
+    """Read the secrets stored with `snapshot`, or the current secrets if it is None.
+
+    Returns:
+        The values that the owner can decrypt on this node, and the names of the other secrets.
+    """
     core, identity = call.core, call.core.identity
     sealed = (await call.node.historian.index(cut)).secrets if cut else service.secrets
     present, key, values = dict(core.keyring.reveal(service.id)), DecryptionKey(identity.secret.seed), {}
@@ -137,19 +142,20 @@ async def _set_secrets(call: Call[Any], service: Service, values: Mapping[str, s
         await call.ask(SetSecrets(service.id, tuple((name, Hidden(values[name])) for name in sorted(values))))
 
 
-# -- looking --------------------------------------------------------------------------------------------------
+# -- status
+# ---------------------------------------------------------------------------------------------------
 
 
 @routes.get("services/{name}/volume", "not_found", "no_volume")
 async def _data(call: Call[None]) -> types.DataReport:
-    """Where the data of a service are, how far copies are behind, its history and branches."""
+    """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
     core, service = call.core, call.service()
     keeps, status = _keeps(service), await _status(call, service)
     newest = next(iter(_having(status).values()), SeatContents())
     number = max(newest.position.number, status.confirmed.number)
     cuts, capture = call.node.historian.cuts(service.id), Reply()
     if status.holder:
-        # Others than the owner are not told, and the rest is worth showing without it.
+        # Only the owner may query the capture mode. The rest of the status is useful without it.
         with contextlib.suppress(CollaError, TimeoutError):
             async with asyncio.timeout(CAPTURE_WAIT_S):
                 capture = await call.node.historian.send(status.holder, Errand(service.id, "capture"))
@@ -204,13 +210,13 @@ def _seat_report(call: Call[Any], status: DataStatus, seat: SeatStatus) -> types
 
 
 def _heirs(status: DataStatus, dead: NodeId) -> list[SeatStatus]:
-    """The seats from which the service could go on without that computer; voters, if there are any."""
+    """Return the volume replicas that could become primary if `failed_node` failed, preferring voters."""
     left = [seat for seat in status.seats if seat.node != dead and seat.node in _having(status)]
     return [seat for seat in left if seat.role == "voter"] or [seat for seat in left if seat.role == "copy"]
 
 
 def _lacks(status: DataStatus, dead: NodeId) -> str:
-    """Why its data would keep the service from going on without that computer, as in `ForecastReport`."""
+    """Return what would block a failover if `failed_node` failed: "data", "quorum", or "" for nothing."""
     if not _heirs(status, dead):
         return "data"
     voters = tuple(seat.node for seat in status.seats if seat.role == "voter")
@@ -225,7 +231,13 @@ def _lacks(status: DataStatus, dead: NodeId) -> str:
 async def forecast_with_data(
     call: Call[Any], service: Service, dead: NodeId, said: types.ForecastReport | None
 ) -> types.ForecastReport | None:
-    """What its master `said` of a program on that computer, if it runs there, and what the seats have to add; None if neither cares."""
+    """Predict what happens to a stateful service if `failed_node` fails now.
+
+    Args:
+        master_forecast: The master's forecast, or None if the service does not run on that node.
+    Returns:
+        The forecast extended by quorum and data loss, or None if the service is not affected.
+    """
     status, name = await _status(call, service), call.core.node_name
     if said is None:
         if not status.holder or all(seat.node != dead or seat.role == "former" for seat in status.seats):
@@ -251,7 +263,7 @@ def _cut_report(cut: Cut, number: int) -> types.CutReport:
 
 @routes.get("trash")
 async def _bin(call: Call[None]) -> tuple[types.BinnedReport, ...]:
-    """The services that were removed and whose data are still kept: activating one brings it back."""
+    """List the removed services whose volumes are still in the trash. Activating one restores it."""
     core = call.core
     binned = sorted((one for one in core.catalogue.services() if one.binned_ms), key=core.shown_name)
     return tuple(
@@ -260,11 +272,18 @@ async def _bin(call: Call[None]) -> tuple[types.BinnedReport, ...]:
     )
 
 
-# -- going back -----------------------------------------------------------------------------------------------
+# -- restore and rollback
+# -------------------------------------------------------------------------------------
 
 
 async def cut_before(call: Call[Any], service: Service, occasion: Occasion) -> tuple[str, str]:
-    """Put the data as they are into the history: the cut's name, or a warning. What mends a service must not wait for its history."""
+    """Try to take a snapshot of the service's volume before an update, restore or import.
+
+    A failure yields a warning instead of an error, so that a broken service can still be repaired.
+
+    Returns:
+        `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty.
+    """
     try:
         status = await _status(call, service)
         if all(seat.contents for seat in status.seats) and not (_having(status) or status.confirmed.number):
@@ -272,7 +291,7 @@ async def cut_before(call: Call[Any], service: Service, occasion: Occasion) -> t
         errand = Errand(service.id, "cut", occasion=occasion, version=service.specification.version)
         return (await call.node.historian.send(_newest(service, status), errand)).name, ""
     except CollaError as error:
-        return "", f"The data as they were before could not be put into the history. {error}"
+        return "", f"Could not take a snapshot of the volume before the change. {error}"
 
 
 @routes.post("services/{name}/snapshots", "busy", *_READING, *WRITE_ERRORS)
@@ -289,18 +308,21 @@ async def _holder(call: Call[Any], service: Service) -> NodeId:
     until_s = time.monotonic() + PEN_WAIT_S
     while not (status := await _status(call, service)).holder or status.trouble:
         if time.monotonic() > until_s:
-            text = f"No computer can write the data of {service.name} now: {status.trouble or 'none has taken the pen'}."
+            text = f"The volume of {service.name} is not writable: {status.trouble or 'no primary has been elected'}."
             raise CollaError(
                 "no_primary",
                 text,
-                f"`colla volume inspect {service.name}` and `colla why {service.name}` say more.",
+                f"Run `colla volume inspect {service.name}` or `colla why {service.name}` for details.",
             )
         await asyncio.sleep(PEN_LOOK_S)
     return status.holder
 
 
 async def _replace(call: Call[Any], service: Service, source: Found | Tree) -> str:
-    """Returns the branch with what was there. The program that starts then is of the version that is known here."""
+    """Replace the volume's contents and return the name of the branch that preserves the old ones.
+
+    The service then restarts with the specification version that this node knows.
+    """
     historian, holder = call.node.historian, await _holder(call, service)
     version = (call.core.catalogue.service(service.id) or service).specification.version
     errand = Errand(service.id, "replace", version=version)
@@ -315,7 +337,7 @@ async def _replace(call: Call[Any], service: Service, source: Found | Tree) -> s
 
 @routes.post("services/{name}/volume/restore", *_REPLACING)
 async def _restore(call: Call[types.RestoreRequest]) -> types.RestoredAnswer:
-    """Let a service go on from a cut or a branch; what it has now is kept."""
+    """Restore a volume from a snapshot or branch. The current contents are preserved."""
     service = _own(call)
     found = await _find(call, service, call.body.state)
     secrets: dict[str, str] = {}
@@ -327,7 +349,7 @@ async def _restore(call: Call[types.RestoreRequest]) -> types.RestoredAnswer:
 
 @routes.post("services/{name}/volume/import", "bad_archive", "too_large", *_REPLACING)
 async def _import(call: Call[types.ImportRequest]) -> types.RestoredAnswer:
-    """Let a service go on from a tar on this computer, with the secrets in it; what it has now is kept."""
+    """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
     from colla.node.history.archive import Archive
 
     service = _own(call)
@@ -335,17 +357,17 @@ async def _import(call: Call[types.ImportRequest]) -> types.RestoredAnswer:
     archive = await asyncio.to_thread(Archive, absolute(call.body.path), keeps.folders, owners=owners)
     with contextlib.closing(archive):
         if archive.size_bytes > keeps.bytes_max:
-            text = f"The archive holds {archive.size_bytes} bytes; {service.name} may keep {keeps.bytes_max}."
+            text = f"The archive holds {archive.size_bytes} bytes, but the volume of {service.name} is limited to {keeps.bytes_max} bytes."
             raise CollaError(
-                "too_large", text, "Raise `size` under [volume] in its colla.toml, and deploy it."
+                "too_large", text, "Increase `size` under [volume] in its colla.toml and deploy again."
             )
         return await _restored(call, service, archive.tree(), archive.secrets)
 
 
 def _check_readable(missing: tuple[str, ...]) -> None:
     if missing:
-        text = f"This computer cannot read the secrets {', '.join(missing)}, which belong to these data."
-        raise CollaError("not_allowed", text, "Do it on the owner's computer on which they were set.")
+        text = f"This node cannot decrypt these secrets, which belong with the data: {', '.join(missing)}."
+        raise CollaError("not_allowed", text, "Run the command on the owner's node where the secrets were set.")
 
 
 async def _restored(
@@ -357,7 +379,7 @@ async def _restored(
     _check_readable(tuple(name for name in missing if name in other))
     cut, warning = await cut_before(call, service, "import" if other else "restore")
     if other and warning:
-        raise CollaError("not_ready", f"Nothing was changed, since it could not be undone. {warning}")
+        raise CollaError("not_ready", f"Nothing was changed, because the restore could not have been undone. {warning}")
     await _set_secrets(call, service, other)
     try:
         former = await _replace(call, service, source)
@@ -377,40 +399,42 @@ def _before_update(call: Call[Any], service: Service) -> Cut | None:
 
 @routes.post("services/{name}/rollback", "no_version", "no_snapshot", "not_owner", *_REPLACING)
 async def _rollback(call: Call[types.RollbackRequest]) -> types.RolledBackAnswer:
-    """Bring back the version before the last update, and perhaps the data of then."""
+    """Roll a service back to the version before its last update, optionally with its volume."""
     core, service = call.core, _own(call) if call.body.data else call.service()
     core.catalogue.changeable(service.id, core.setting.member())
     name, before = core.shown_name(service), core.catalogue.before(service.id)
     if before is None:
-        raise CollaError("no_version", f"{name} was never updated.", "Deploy the version that you want.")
+        raise CollaError("no_version", f"{name} has no previous version to roll back to.", "Deploy the version that you want.")
     cut = _before_update(call, service) if call.body.data else None
     if call.body.data:
         if cut is None:
-            hint = f"Roll back without --with-volume, and choose a state: colla snapshot ls {name}"
+            hint = f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
             raise CollaError(
-                "no_snapshot", f"The history of {name} has no cut from just before that update.", hint
+                "no_snapshot", f"{name} has no snapshot from just before its last update.", hint
             )
         await call.node.historian.index(cut)
         await _holder(call, service)
     _, warning = await cut_before(call, service, "update") if service.specification.keeps else ("", "")
-    # The program first: the newer one must never meet the older data, which it would change again.
+    # Roll back the program first. The newer version must never see the older data, which it would migrate
+    # again.
     await call.ask(ModifyService(service.id, with_program(call.service().specification, before)))
     if cut is None:
         return types.RolledBackAnswer(name, before.version, warning=warning)
     try:
         former = await _replace(call, service, Found(core.identity.node, cut.name, cut))
     except CollaError as error:
-        hint = f"Then: colla snapshot restore {name} --at {cut.name}"
-        raise CollaError(error.code, f"The version is back, but not its data. {error}", hint) from None
+        hint = f"To retry, run `colla snapshot restore {name} --at {cut.name}`."
+        raise CollaError(error.code, f"The version was rolled back, but the volume was not restored. {error}", hint) from None
     return types.RolledBackAnswer(name, before.version, former, warning)
 
 
-# -- taking away, and looking into ----------------------------------------------------------------------------
+# -- export, clone, removal and failover
+# ----------------------------------------------------------------------
 
 
 @routes.post("services/{name}/volume/export", "target_exists", "directory_missing", "disk_full", *_READING)
 async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
-    """Write the data of a service, with its secrets, to a plain tar on this computer."""
+    """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
     from colla.node.history.archive import write_archive
 
     service, target = _own(call), absolute(call.body.path)
@@ -424,7 +448,7 @@ async def _export(call: Call[types.ExportRequest]) -> types.ExportedAnswer:
 
 @routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_REPLACING)
 async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
-    """Run a cut or a branch as a service of its own, which is private and reaches nothing."""
+    """Run a snapshot or branch as a separate, private service without outbound access."""
     core, historian, service = call.core, call.node.historian, _own(call)
     found = await _find(call, service, call.body.state)
     secrets, missing = await _secrets(call, service, found.cut)
@@ -437,7 +461,7 @@ async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
     if found.cut and before and found.cut.note.version <= before.version:
         program = with_program(program, before)
     alone = Keeps(keeps.folders, "available", 1, keeps.ignore, keeps.bytes_max)
-    # It would send yesterday's mail again, and write into the services that the real one uses.
+    # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
     program = replace(program, name=name, keeps=alone, public=False, domains=(), uses=(), used_by=())
     written: Written = await call.ask(CreateService(program, 1, False))
     beside = Service(written.service, program, False, 1)
@@ -453,7 +477,7 @@ async def _open(call: Call[types.OpenRequest]) -> types.WrittenAnswer:
 
 @routes.delete("services/{name}/snapshots/{id}", *_READING, *WRITE_ERRORS)
 async def _drop(call: Call[None]) -> types.Done:
-    """Delete a branch, or a cut, for good."""
+    """Delete a snapshot or branch permanently."""
     service = _own(call)
     found = await _find(call, service, call.path["id"])
     if found.cut:
@@ -473,16 +497,16 @@ async def _drop(call: Call[None]) -> types.Done:
     *WRITE_ERRORS,
 )
 async def _take_over(call: Call[types.TakeOverRequest]) -> types.WrittenAnswer:
-    """Let a service go on from what one computer has, without the seats that are away."""
+    """Force a failover to the given node, without waiting for the offline volume replicas."""
     core, service, node = call.core, call.service(), call.computer(call.body.computer)
     _keeps(service)
     core.catalogue.changeable(service.id, core.setting.member())
     status, name = await _status(call, service), core.shown_name(service)
     if status.holder and not status.trouble:
-        text = f"{name} is written on {core.node_name(status.holder)}: there is nothing to take over."
-        raise CollaError("failover_not_needed", text, "To move it away, run `colla node drain` there.")
+        text = f"{name} needs no failover: its primary on {core.node_name(status.holder)} is healthy."
+        raise CollaError("failover_not_needed", text, "To move the service, run `colla node drain` on that node.")
     if node not in core.setting.executors_for(service.id):
-        text = f"{core.node_name(node)} is not here, or may not run {name}."
-        raise CollaError("not_found", text, f"`colla volume inspect {name}` shows who has its data.")
+        text = f"{core.node_name(node)} is offline or is not allowed to run {name}."
+        raise CollaError("not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume.")
     written: Written = await call.ask(TakeOver(service.id, node))
     return types.WrittenAnswer(service.id.hex(), name, written.copies)

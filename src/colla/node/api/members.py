@@ -1,4 +1,7 @@
-"""Routes about the group: who belongs, who may come, whose a service is. Members and computers are named as people see them."""
+"""API routes for membership: members, nodes, invites and the ownership of services.
+
+Paths identify members and nodes by name or id.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ from colla.node.runner import now, wall_s
 TICKET_ID_HEX = 16
 TICKET_ID_HEX_MIN = 4
 REMOVAL_ROUNDS_MAX = 8
-"""So often a removal looks for those who were let in while it went on."""
+"""How often a removal checks again for members who were invited while it was in progress."""
 
 routes = Routes()
 _CHANGING = ("not_found", "not_allowed", *WRITE_ERRORS)
@@ -51,22 +54,20 @@ _NAMING = (*_CHANGING, "bad_name", "name_taken", "no_change")
 
 @routes.get("status")
 async def _status(call: Call[None]) -> types.StatusReport:
-    """The group at a glance."""
+    """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await service_reports(call)
     node, core = call.node, call.core
     warnings = []
     if node.joining.problem and not core.joined:
-        again = " It goes on trying." if node.joining.again else ""
-        warnings.append(f"This computer could not join the group: {node.joining.problem}{again}")
+        again = " It keeps retrying." if node.joining.again else ""
+        warnings.append(f"This node could not join the group: {node.joining.problem}{again}")
     elif out := core.admission.why_out():
         warnings.append(
-            f"This computer does not belong to the group any more. {out} `colla group leave` puts its folder aside; with a new"
-            " ticket it can join again, as a new computer."
+            f"This node no longer belongs to the group. {out} Run `colla group leave` to archive its directory. With a new invite, it can join again as a new node."
         )
     elif not core.joined and not node.settings.now.ticket:
         warnings.append(
-            "The group does not know this computer: its key is another one, or its files are gone. Restore its folder from"
-            " a backup, or join again with a ticket (`colla invite --my-node` on another computer of yours)."
+            "The group does not know this node: its key has changed or its files are missing. Restore its directory from a backup, or join again with an invite (run `colla invite --my-node` on another node of yours)."
         )
     warnings += node.notices.alarms()
     warnings += [f"{line.text} {line.hint}" for line in findings(core)]
@@ -77,10 +78,10 @@ async def _status(call: Call[None]) -> types.StatusReport:
         if former is not None:
             name = core.shown_name(existing)
             warnings.append(
-                f"{name} has stopped: {former.text} `colla service transfer {name}` lets it run on."
+                f"{name} has stopped: {former.text} Run `colla service transfer {name}` to keep it running."
             )
         elif existing.owner == core.membership.owner_of(core.identity.node):
-            # Only who runs it can know.
+            # Only the node that runs a replica can detect writes outside its volume.
             told = core.happenings.unkept().get(existing.id, {})
             warnings += [told[at.node] for at in core.user.locations(existing.id) if at.node in told][:1]
     warnings += renewals(core)
@@ -90,17 +91,16 @@ async def _status(call: Call[None]) -> types.StatusReport:
         if service.active and service.secrets_missing:
             missing = " ".join(service.secrets_missing)
             warnings.append(
-                f"{service.name} waits for its secrets: `colla secret set {service.name} {missing}`."
+                f"{service.name} is waiting for secrets. Run `colla secret set {service.name} {missing}`."
             )
         elif service.active and running < (1 if alone else service.replicas_wanted):
-            copies = "copy answers" if service.replicas_wanted == 1 else "copies answer"
+            copies = "replica is ready" if service.replicas_wanted == 1 else "replicas are ready"
             warnings.append(
-                f"{service.name}: {running} of {service.replicas_wanted} {copies}"
-                f" (`colla why {service.name}` tells why)."
+                f"{service.name}: {running} of {service.replicas_wanted} {copies} (run `colla why {service.name}` for details)."
             )
         if service.conflicts:
             kinds = ", ".join(service.conflicts)
-            warnings.append(f"{service.name}: concurrent changes of {kinds}; the later one holds.")
+            warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
     return types.StatusReport(
         await node_report(call), await computer_reports(call), services, tuple(warnings)
     )
@@ -108,7 +108,7 @@ async def _status(call: Call[None]) -> types.StatusReport:
 
 @routes.get("members")
 async def _members(call: Call[None]) -> tuple[types.MemberReport, ...]:
-    """All members."""
+    """List all members."""
     core = call.core
     reports = []
     for member in core.membership.members():
@@ -122,7 +122,7 @@ async def _members(call: Call[None]) -> tuple[types.MemberReport, ...]:
 
 @routes.get("nodes")
 async def computer_reports(call: Call[None]) -> tuple[types.ComputerReport, ...]:
-    """All nodes of the group."""
+    """List all nodes of the group."""
     reports = [_computer(call.node, info) for info in call.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 
@@ -169,7 +169,7 @@ def _computer(node: NodeParts, info: NodeInfo) -> types.ComputerReport:
     *WRITE_ERRORS,
 )
 async def _invite(call: Call[types.InviteRequest]) -> types.InviteAnswer:
-    """Issue a ticket for persons, or for further computers of a member."""
+    """Create an invite for new members, or for additional nodes of an existing member."""
     body = call.body
     member = call.member(body.member) if body.member else MemberId(b"")
     await before_inviting(call.node, body.introducer)
@@ -200,24 +200,24 @@ def _role(text: str) -> Role:
         return Role(text)
     except ValueError:
         roles = ", ".join(role.value for role in Role)
-        raise CollaError("bad_role", f"{text!r} is no role.", f"Roles are: {roles}.") from None
+        raise CollaError("bad_role", f"{text!r} is not a valid role.", f"Valid roles: {roles}.") from None
 
 
 @routes.post("members/{name}/role", *_ENDING, "bad_role", "no_change")
 async def _give_role(call: Call[types.RoleRequest]) -> types.ChangedAnswer:
-    """Let the member be administrator, member or guest."""
+    """Set a member's role to administrator, member or guest."""
     return await _change(call, GiveRole(call.member(call.path["name"]), _role(call.body.role)))
 
 
 @routes.post("members/{name}/name", *_NAMING)
 async def _rename_member(call: Call[types.NameRequest]) -> types.ChangedAnswer:
-    """Call a member otherwise."""
+    """Rename a member."""
     return await _change(call, RenameMember(call.member(call.path["name"]), call.body.name))
 
 
 @routes.delete("members/{name}", *_ENDING, "too_long")
 async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswer:
-    """Remove the member with all its computers, for good."""
+    """Remove a member and all of the member's nodes permanently."""
     member, me = call.member(call.path["name"]), call.core.setting.member()
 
     async def remove_invited() -> bool:
@@ -227,27 +227,31 @@ async def _remove_member(call: Call[types.RemovalRequest]) -> types.ChangedAnswe
                 await call.ask(RemoveMember(one, call.body.reason))
         return bool(invited)
 
-    # Nobody goes unless the member can; it goes last, so that what was interrupted can be asked again by its name.
+    # Check first that the member can be removed. Remove it last, so that an interrupted request can be
+    # repeated with the same name.
     call.core.administering.remove(member, call.body.reason, now())
     await remove_invited()
     answer = await _change(call, RemoveMember(member, call.body.reason))
     for _ in range(REMOVAL_ROUNDS_MAX):
         if not await remove_invited():
             return answer
-    hint = "`colla member ls` shows who is left: remove them, too."
-    raise CollaError("busy", "The member is removed, but those whom it invited go on inviting.", hint)
+    hint = "Run `colla member ls` to see who remains, and remove them too."
+    raise CollaError("busy", "The member was removed, but the members it invited keep inviting others.", hint)
 
 
 @routes.get("members/{name}/invited", "not_found")
 async def _invited(call: Call[None]) -> tuple[types.MemberReport, ...]:
-    """Whom the member invited, whom those did, and so on; neither who asks, nor who came through them."""
+    """List the members whom a member invited, directly or indirectly.
+
+    The caller and those who joined through the caller are excluded.
+    """
     invited = call.core.membership.invited_by(call.member(call.path["name"]), call.core.setting.member())
     return tuple(one for one in await _members(call) if bytes.fromhex(one.id) in invited)
 
 
 @routes.get("members/former")
 async def _former(call: Call[None]) -> tuple[types.FormerMemberReport, ...]:
-    """Who was removed or left."""
+    """List the members who left or were removed."""
     return tuple(
         types.FormerMemberReport(member.hex(), former.name, former.code, former.text, former.at_s)
         for member, former in call.core.membership.former_members()
@@ -256,19 +260,19 @@ async def _former(call: Call[None]) -> tuple[types.FormerMemberReport, ...]:
 
 @routes.post("nodes/{name}/name", *_NAMING)
 async def _rename_computer(call: Call[types.NameRequest]) -> types.ChangedAnswer:
-    """Call a computer otherwise."""
+    """Rename a node."""
     return await _change(call, RenameComputer(call.computer(call.path["name"]), call.body.name))
 
 
 @routes.delete("nodes/{name}", *_ENDING, "too_long")
 async def _retire_computer(call: Call[types.ReasonRequest]) -> types.ChangedAnswer:
-    """Take a computer out for good; its owner stays a member."""
+    """Remove a node permanently. Its owner remains a member."""
     return await _change(call, RetireComputer(call.computer(call.path["name"]), call.body.reason))
 
 
 @routes.get("invites")
 async def _tickets(call: Call[None]) -> tuple[types.TicketReport, ...]:
-    """All tickets."""
+    """List all invites."""
     found = [_report(call, *entry) for entry in call.core.membership.tickets()]
     return tuple(sorted(found, key=lambda report: (report.expires_s, report.id)))
 
@@ -296,7 +300,7 @@ def _report(call: Call[Any], author: NodeId, ticket: bytes, standing: TicketStan
 
 @routes.delete("invites/{id}", *_CHANGING, "no_change")
 async def _revoke(call: Call[None]) -> types.ChangedAnswer:
-    """Let the ticket whose id begins so admit nobody any more."""
+    """Revoke the invite whose id starts with the given prefix."""
     start = call.path["id"].lower()
     found = [
         (author, ticket)
@@ -304,9 +308,9 @@ async def _revoke(call: Call[None]) -> types.ChangedAnswer:
         if ticket.hex().startswith(start)
     ]
     if len(start) < TICKET_ID_HEX_MIN or len(found) != 1:
-        text = "There is no ticket with" if not found else "Several tickets have"
+        text = "No invite has" if not found else "Several invites have"
         raise CollaError(
-            "not_found", f"{text} an id that begins with {start!r}.", "`colla invite ls` lists them."
+            "not_found", f"{text} an id that starts with {start!r}.", "Run `colla invite ls` to list them."
         )
     return await _change(call, RevokeTicket(*found[0]))
 
@@ -322,10 +326,10 @@ async def _revoke(call: Call[None]) -> types.ChangedAnswer:
     *WRITE_ERRORS,
 )
 async def _rename_service(call: Call[types.NameRequest]) -> types.ChangedAnswer:
-    """Call a service otherwise; it stays the same service."""
+    """Rename a service. Its id stays the same."""
     service, name = call.service(), call.body.name
     if service.name == name:
-        raise CollaError("no_change", f"The service is called {name} already.")
+        raise CollaError("no_change", f"The service is already named {name}.")
     specification = msgspec.structs.replace(service.specification, name=name)
     written: Written = await call.ask(ModifyService(service.id, specification))
     return types.ChangedAnswer(written.copies)
@@ -333,7 +337,7 @@ async def _rename_service(call: Call[types.NameRequest]) -> types.ChangedAnswer:
 
 @routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS)
 async def _adopt(call: Call[types.OwnerRequest]) -> types.ChangedAnswer:
-    """Take a service over, or give it to another member."""
+    """Transfer the ownership of a service to the caller or to another member."""
     name = call.body.member
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
     owner = call.member(name) if name else mine
@@ -344,6 +348,6 @@ async def _adopt(call: Call[types.OwnerRequest]) -> types.ChangedAnswer:
     "services/{name}/delegates", "not_found", "not_owner", "guest", "too_many_delegates", *WRITE_ERRORS
 )
 async def _delegate(call: Call[types.DelegatesRequest]) -> types.ChangedAnswer:
-    """Name the members who may change a service beside its owner."""
+    """Set the members who may modify a service in addition to its owner."""
     members = tuple(call.member(name) for name in call.body.members)
     return await _change(call, NameDelegates(call.service().id, members))

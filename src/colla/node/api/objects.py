@@ -1,4 +1,4 @@
-"""Routes about objects: the group's files, and what is under way with them."""
+"""API routes for named objects (the group's shared files) and their transfers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ routes = Routes()
 
 @routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", *WRITE_ERRORS)
 async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
-    """Store a folder or file of this computer as an object, with copies on repository agents."""
+    """Store a local file or directory as an object, with copies on repository agents."""
     body = call.body
     _spare_services(call, body.name)
     order = PutOrder(
@@ -29,12 +29,12 @@ async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
         body.sealed_for if body.sealed else None,
         body.replace,
         _expected(body.expected),
-        # What belongs to a program but not to the service that it is stays at home; a person's files are put whole.
+        # A service's upload skips files that are not part of the service. A named object is stored in full.
         None if body.name else is_left_out,
         body.transfer,
     )
     if body.sealed and not body.name:
-        raise CollaError("bad_request", "Only what gets a name can be sealed: services must be readable.")
+        raise CollaError("bad_request", "Only named objects can be encrypted, because executors must be able to read a service's files.")
     done = await call.node.files.put(order)
     return types.PutAnswer(
         done.stored.object.hex(),
@@ -50,7 +50,7 @@ async def _put(call: Call[types.PutRequest]) -> types.PutAnswer:
 
 @routes.post("objects/get", "not_found", "object_lost", "disk_full")
 async def _get(call: Call[types.GetRequest]) -> types.GetAnswer:
-    """Write a named object to a file or folder of this computer."""
+    """Download a named object to a local file or directory."""
     body = call.body
     target = absolute(body.target)
     wanted = object_id(body.object) if body.object else NOTHING
@@ -70,7 +70,7 @@ async def _get(call: Call[types.GetRequest]) -> types.GetAnswer:
 
 @routes.get("objects")
 async def _list(call: Call[types.ListRequest]) -> tuple[types.ObjectReport, ...]:
-    """The group's files: named objects with owner, size, copies and time."""
+    """List named objects with their owner, size, number of copies and modification time."""
     body = call.body
     entries: list[Entry] = []
     for entry in call.core.names.entries(body.prefix):
@@ -84,7 +84,7 @@ async def _list(call: Call[types.ListRequest]) -> tuple[types.ObjectReport, ...]
 
 
 def _shown(entry: Entry) -> Version | None:
-    """The version that stands for the entry: of a removed one with a conflict, what was not removed."""
+    """Return the version to list: the current one or, if that is a removal, a conflicting write."""
     return next((one for one in (entry.current, *entry.conflicts) if one.named is not None), None)
 
 
@@ -117,7 +117,7 @@ def _report(
 
 @routes.get("objects/versions", "not_found")
 async def _versions(call: Call[types.VersionsRequest]) -> tuple[types.VersionReport, ...]:
-    """All versions of a name: the current one, concurrent ones that lost, earlier ones of other computers."""
+    """List all versions of a name: the current one, conflicting ones, and earlier ones from other nodes."""
     entry = call.node.files.entry(call.body.name)
     standings = [
         ("current", entry.current),
@@ -150,7 +150,7 @@ async def _versions(call: Call[types.VersionsRequest]) -> tuple[types.VersionRep
 
 @routes.delete("objects", "not_found", "name_taken", "not_allowed", *WRITE_ERRORS)
 async def _remove(call: Call[types.RemoveRequest]) -> types.NamedAnswer:
-    """Remove a name; what it leads to is forgotten when nothing else refers to it."""
+    """Remove a name. The object is garbage-collected when nothing else references it."""
     body = call.body
     _spare_services(call, body.name)
     done = await call.node.files.remove(body.name, replace=body.replace, expected=_expected(body.expected))
@@ -159,14 +159,14 @@ async def _remove(call: Call[types.RemoveRequest]) -> types.NamedAnswer:
 
 @routes.post("objects/share", "not_found", *WRITE_ERRORS)
 async def _share(call: Call[types.ShareRequest]) -> types.NamedAnswer:
-    """Let further members read a sealed object."""
+    """Give additional members access to an encrypted object."""
     done = await call.node.files.share(call.body.name, call.body.members)
     return types.NamedAnswer(done.path, done.copies)
 
 
 @routes.post("objects/check")
 async def _check(call: Call[types.CheckRequest]) -> types.CheckAnswer:
-    """Read everything that is stored or served on this computer now; damage is mended from other computers."""
+    """Verify all objects and replica files on this node, and repair corruption from other nodes."""
     checked = await call.node.files.check(call.body.transfer)
     served = await call.node.damages.verify_served(call.node.replicas)
     return types.CheckAnswer(checked.chunks, checked.size, checked.damaged + served)
@@ -174,7 +174,7 @@ async def _check(call: Call[types.CheckRequest]) -> types.CheckAnswer:
 
 @routes.get("transfers")
 async def _transfers(call: Call[None]) -> tuple[types.TransferReport, ...]:
-    """Puts, gets and checks under way on this computer."""
+    """List the uploads, downloads and checks in progress on this node."""
     running = call.node.files.transfers.running()
     return tuple(_transfer(call, one, name) for one in running for name in (one.id, *one.also))
 
@@ -197,24 +197,28 @@ def _transfer(call: Call[Any], transfer: Transfer, name: str) -> types.TransferR
 
 @routes.delete("transfers/{id}", "not_found")
 async def _stop_transfer(call: Call[None]) -> dict[str, str]:
-    """Stop a transfer. Asked for again, it goes on where it stopped."""
+    """Cancel a transfer. Repeating the original request resumes it."""
     await call.node.files.transfers.stop(call.path["id"])
     return {}
 
 
 def _spare_services(call: Call[Any], name: str) -> None:
-    """By hand only those change what a program keeps who may change its service. Raises `not_allowed`."""
+    """Raise `not_allowed` if `name` is a service's key and the caller may not modify that service."""
     core, service = call.core, service_of(name)
     known = core.catalogue.service(service) if service is not None else None
     if known and not may_change(core.membership, core.setting.member(), known.owner, *known.delegates):
-        raise CollaError("not_allowed", f"{name!r} is what {known.name} keeps.", "Ask the service's owner.")
+        raise CollaError("not_allowed", f"{name!r} belongs to the service {known.name}, which you may not modify.", "Ask the service's owner.")
 
 
 def absolute(text: str) -> Path:
-    """A path of this computer that a request names. Raises `CollaError("bad_request")`."""
+    """Convert a local path from a request into a `Path`.
+
+    Raises:
+        CollaError: `bad_request` if the path is relative or contains a NUL character.
+    """
     path = Path(text)
     if not path.is_absolute() or "\0" in text:
-        raise CollaError("bad_request", "The path must be absolute: the node has another working folder.")
+        raise CollaError("bad_request", "The path must be absolute, because the node has a different working directory.")
     return path
 
 

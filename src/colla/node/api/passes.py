@@ -1,4 +1,4 @@
-"""Routes about passes: give, list, revoke; and what the audit says of them."""
+"""API routes that create, list and revoke access tokens, and the tokens' audit log entries."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ routes = Routes()
 
 @routes.get("tokens")
 async def _list(call: Call[None]) -> tuple[types.PassReport, ...]:
-    """All passes that were given in the group, oldest first."""
+    """List all access tokens of the group, oldest first."""
     return tuple(_report(call.core, one) for one in call.core.passes.every(now()))
 
 
 @routes.post("tokens", "bad_token", "not_found", "not_a_member", *WRITE_ERRORS)
 async def _give(call: Call[types.PassRequest]) -> types.PassAnswer:
-    """Give a pass, with which a phone or a visitor uses services in this member's name."""
+    """Create an access token that lets a phone or a visitor use services on behalf of this member."""
     services = tuple(replace(call, path={"name": name}).service().id for name in call.body.services)
     password = password_of(secrets.token_bytes(16))
     key = key_of(call.core.identity.group, password)
@@ -40,21 +40,21 @@ async def _give(call: Call[types.PassRequest]) -> types.PassAnswer:
 
 @routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
 async def _revoke(call: Call[None]) -> types.PassRevokedAnswer:
-    """Revoke a pass: by the beginning of its id, or one of this member's by its name."""
+    """Revoke an access token by id prefix, or one of the caller's own tokens by name."""
     found = _find(call.core, call.path["id"])
     return types.PassRevokedAnswer(found.given.name, await call.ask(RevokePass(found.id)))
 
 
 def _find(core: Core, text: str) -> Pass:
     passes, me = core.passes.every(now()), core.membership.owner_of(core.identity.node)
-    # One's own names first: others choose their ids.
+    # Match the caller's own token names first, because other members can influence their token ids.
     found = [one for one in passes if (one.given.name, one.member, one.fate) == (text, me, "valid")]
     found = found or [one for one in passes if len(text) >= ID_CHARS_MIN and one.id.hex().startswith(text)]
-    hint = "Name it by its id: `colla token ls` shows them, with --json in full."
+    hint = "Specify the token by id. `colla token ls` lists the ids, and `--json` shows them in full."
     if not found:
-        raise CollaError("not_found", f"You have no valid pass called {text!r}, and none has that id.", hint)
+        raise CollaError("not_found", f"You have no valid access token named {text!r}, and no token has that id.", hint)
     if len({one.id for one in found}) > 1:
-        raise CollaError("bad_token", f"{text!r} fits several passes.", hint)
+        raise CollaError("bad_token", f"{text!r} matches several access tokens.", hint)
     return found[0]
 
 
@@ -66,14 +66,14 @@ def _report(core: Core, one: Pass) -> types.PassReport:
 
 
 def pass_history(core: Core) -> Iterator[tuple[Record, str, str]]:
-    """Each record that gave or revoked a pass, with a kind and a sentence."""
+    """Yield `(record, event kind, description)` for each creation or revocation of an access token."""
     for one in core.passes.every(now()):
         report = _report(core, one)
-        which = f"the pass {short(one.id)} ({report.name})"
+        which = f"the access token {short(one.id)} ({report.name})"
         yield (
             one.record,
             "token_created",
-            f"{report.member} gave {which} for {', '.join(report.services) or 'all services'}",
+            f"{report.member} created {which} for {', '.join(report.services) or 'all services'}",
         )
         if one.revocation is not None:
             writer = core.membership.writer(one.revocation)

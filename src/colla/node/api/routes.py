@@ -1,13 +1,13 @@
-"""The local HTTP API: what a route is, what its handler may use, and how routes are served and described.
+"""The framework of the local HTTP API: route definitions, request handling and OpenAPI output.
 
-JSON over HTTP/1.1 on a Unix socket in the group's folder, for the command line and programs. Every request needs the
-token that lies beside the socket (readable by the owner only), a Host that names this API and no foreign Origin, so
-that a web page in the owner's browser cannot use it. Errors are `ApiError` with a stable code, whatever goes wrong.
+The API is JSON over HTTP/1.1 on a Unix socket in the group directory. Every request needs the token stored
+next to the socket (readable only by its owner), an allowed Host header and no Origin header, so that web
+pages cannot use the API. Every failure is returned as an `ApiError` with a stable code.
 
-A route is a handler with a path: `@routes.get("nodes", *errors)`. What its annotations name are structs of
-`colla.client.types`: the request is read from the JSON body, or from the query of a GET or DELETE, and is checked
-before the handler is called; what the handler returns is the answer. A handler that is an asynchronous generator
-answers with a stream: one value of the answer's type per line (NDJSON).
+A route is a handler decorated with `@routes.get("nodes", *errors)`. Its annotations name the request and
+response structs. The request is decoded from the JSON body, or from the query string for GET and DELETE, and
+is validated before the handler runs. A handler that is an async generator streams one value per line
+(NDJSON).
 """
 
 from __future__ import annotations
@@ -75,34 +75,34 @@ STATUS_OF_CODE: Final[Mapping[str, int]] = {
     "disk_full": 507,
     "quota_reached": 507,
 }
-"""The HTTP status of an error's code; every other code is a 400."""
+"""The HTTP status for each error code. All other codes map to 400."""
 ALWAYS: Final = ("bad_request", "not_allowed", "internal")
-"""Errors that every route can answer with: a request that is none, a wrong token, a fault of colla's."""
+"""Errors that any route can return: a malformed request, a wrong token, an internal error."""
 WRITE_ERRORS: Final = ("quota_reached", "not_ready", "busy", "timeout", "disk_full")
-"""Errors of every route that writes a record: what the group remembers has a bound per computer, and waits for its first meeting."""
+"""Errors of routes that write a record. Records have a quota per node, and writes wait for the first sync."""
 QUERY_METHODS: Final = ("GET", "DELETE")
 DESCRIPTION_PATH: Final = "openapi.json"
 PATH_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
     "port": {"type": "integer", "minimum": 1, "maximum": 65535},
 }
-"""The variable parts of paths that are not just any text."""
+"""JSON schemas of the path parameters that are not plain strings."""
 BODY_BYTES_MAX: Final = 1024 * 1024
 LISTENER_CHECK_S: Final = 2.0
-"""So long a stream goes on for somebody who is gone, while it has nothing to tell."""
+"""How often an idle stream checks whether its client has disconnected."""
 ERROR_AT_ONCE_S: Final = 0.05
-"""A stream begins after this, unless it has failed by then."""
+"""How long a stream delays its headers, so that an immediate failure becomes a normal error response."""
 HOSTS: Final = ("colla", "localhost", "127.0.0.1")
 
 
 class NodeParts(Protocol):
-    """What handlers may use of the node that they speak for."""
+    """The components of the running node that API handlers may use."""
 
     folder: Path
-    """The group's on this computer."""
+    """The group directory on this node."""
     started_s: float
-    """When, as Unix time."""
+    """When the node started, in Unix seconds."""
     core: Core
-    """Its agents: their views are there to be read. What shall change goes through `Call.ask`."""
+    """The node's core. Handlers read its views directly and make changes through `ApiCall.submit`."""
     asking: Asking
     runner: Runner
     settings: KeptSettings
@@ -121,11 +121,11 @@ class NodeParts(Protocol):
     programs: AttachedPrograms
     joining: Joining
     stop_wanted: asyncio.Event
-    """Set by whoever wants the node to end; streams end with it."""
+    """Set to stop the node. Open streams end when it is set."""
     keep_replicas: bool
-    """Whether replicas run on when it does."""
+    """Whether replicas keep running after the node stops."""
     put_aside: bool
-    """Whether its folder goes out of the groups of this computer when it has."""
+    """Whether the group directory is archived after the node stops, because it has left the group."""
 
     @property
     def links(self) -> Links: ...
@@ -135,7 +135,7 @@ class NodeParts(Protocol):
 
 @dataclass(frozen=True)
 class Call(Generic[B]):
-    """One request: the node that it asks, its body (or query) and the variable parts of its path."""
+    """One API request: the node that serves it, the decoded body or query, and the path parameters."""
 
     node: NodeParts
     body: B
@@ -143,47 +143,70 @@ class Call(Generic[B]):
 
     @property
     def core(self) -> Core:
-        """The agents of the node."""
+        """The node's current core."""
         return self.node.core
 
     async def ask(self, request: Request) -> Any:
-        """Ask the agents. Raises `CollaError` when they refuse, `busy`, or `timeout`."""
+        """Submit a request to the core and return its result.
+
+        Raises:
+            CollaError: The core's error code if it rejects the request, `busy`, or `timeout`.
+        """
         return await self.node.asking.ask(request)
 
     def service(self) -> Service:
-        """The service that `{name}` in the path names. Raises `CollaError("not_found")`."""
+        """Return the service named by the path parameter `{name}`.
+
+        Raises:
+            CollaError: `not_found` if there is no such service.
+        """
         name = self.path["name"]
         service = self.core.catalogue.by_name(name)
         if service is None:
-            raise CollaError("not_found", f"There is no service called {name!r}.", "`colla ls` lists them.")
+            raise CollaError("not_found", f"There is no service named {name!r}.", "Run `colla ls` to list the services.")
         return service
 
     def member(self, name: str) -> MemberId:
-        """The member of that name or id. Raises `CollaError("not_found")`."""
+        """Return the id of the member with this name or hex id.
+
+        Raises:
+            CollaError: `not_found` if there is no such member.
+        """
         for info in self.core.membership.members():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no member called {name!r}.", "`colla member ls` lists them.")
+        raise CollaError("not_found", f"There is no member named {name!r}.", "Run `colla member ls` to list the members.")
 
     def computer(self, name: str) -> NodeId:
-        """The computer of that name or id. Raises `CollaError("not_found")`."""
+        """Return the id of the node with this name or hex id.
+
+        Raises:
+            CollaError: `not_found` if there is no such node.
+        """
         for info in self.core.membership.nodes():
             if name in (info.name, info.id.hex()):
                 return info.id
-        raise CollaError("not_found", f"There is no computer called {name!r}.", "`colla node ls` lists them.")
+        raise CollaError("not_found", f"There is no node named {name!r}.", "Run `colla node ls` to list the nodes.")
 
 
 def object_id(text: str) -> ObjectId:
-    """The object that a request names. Raises `CollaError("bad_request")`."""
+    """Parse a hex object id from a request.
+
+    Raises:
+        CollaError: `bad_request` if the id is malformed.
+    """
     try:
         return ObjectId(parse_hex(text, KEY_BYTES, "object id"))
     except ValueError as error:
-        raise CollaError("bad_request", f"The request is not right: {error}.") from None
+        raise CollaError("bad_request", f"Invalid request: {error}.") from None
 
 
 @dataclass(frozen=True)
 class Route(Generic[B, A]):
-    """One thing that the API does. `path` is below the version; `errors` are the codes that callers should know."""
+    """One API endpoint.
+
+    `path` is relative to the version prefix. `errors` lists the error codes documented for this route.
+    """
 
     method: str
     path: str
@@ -195,32 +218,32 @@ class Route(Generic[B, A]):
 
     @property
     def streams(self) -> bool:
-        """Whether it answers line by line."""
+        """Whether the response is an NDJSON stream."""
         return inspect.isasyncgenfunction(self.handler)
 
     @property
     def in_query(self) -> bool:
-        """Whether the request is read from the query, not from the body."""
+        """Whether the request is decoded from the query string instead of the body."""
         return self.method in QUERY_METHODS
 
 
 class Routes(list[Route[Any, Any]]):
-    """The routes of one area. `@routes.get(path, *errors)` and the like add the handler below.
+    """The routes of one API area, registered with decorators such as `@routes.get(path, *errors)`.
 
-    The rest is read from the handler: the summary is the first line of its docstring, request and answer are in its
-    annotations.
+    The first line of a handler's docstring becomes the route's summary, and its annotations give the request
+    and response types.
     """
 
     def get(self, path: str, *errors: str) -> Callable[[H], H]:
-        """What is asked changes nothing."""
+        """Return a decorator that registers a GET handler, which may fail with the codes `errors`."""
         return self._adds("GET", path, errors)
 
     def post(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Do something."""
+        """Return a decorator that registers a POST handler, which may fail with the codes `errors`."""
         return self._adds("POST", path, errors)
 
     def delete(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Take something away."""
+        """Return a decorator that registers a DELETE handler, which may fail with the codes `errors`."""
         return self._adds("DELETE", path, errors)
 
     def _adds(self, method: str, path: str, errors: tuple[str, ...]) -> Callable[[H], H]:
@@ -238,7 +261,7 @@ class Routes(list[Route[Any, Any]]):
 
 
 class Api:
-    """Serves one node's API in its group's folder."""
+    """The HTTP server for the local API, on a Unix socket in the group directory."""
 
     def __init__(self, folder: Path, routes: Sequence[Route[Any, Any]], node: NodeParts) -> None:
         self._folder = folder
@@ -248,7 +271,10 @@ class Api:
         self._serving: web.AppRunner | None = None
 
     async def start(self) -> None:
-        """Listen on the socket; a socket left by a crash is replaced (the database's lock says that we are alone)."""
+        """Write the API token and listen on the socket.
+
+        A stale socket is replaced. That is safe because the database lock excludes a second node process.
+        """
         application = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         base = f"/{types.API_VERSION}"
         for route in self._routes:
@@ -260,7 +286,7 @@ class Api:
         try:
             replace_file(token, self._token.encode())
         except CollaError as error:
-            # On a full disk that of the last start has to do.
+            # If the disk is full, reuse the token from the previous start.
             kept = token.read_text() if error.code == "disk_full" and token.exists() else ""
             if len(kept) != len(self._token):
                 raise
@@ -272,7 +298,7 @@ class Api:
         path.chmod(0o600)
 
     async def close(self) -> None:
-        """Stop listening."""
+        """Stop listening and remove the socket."""
         serving, self._serving = self._serving, None
         if serving is not None:
             await serving.cleanup()
@@ -289,9 +315,9 @@ class Api:
     def _admit(self, request: web.Request) -> None:
         told = request.headers.get(types.TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
         if not hmac.compare_digest(told, self._token.encode()):
-            raise CollaError("not_allowed", "The token of the API is missing or wrong.")
+            raise CollaError("not_allowed", "The API token is missing or wrong.")
         if request.host.partition(":")[0] not in HOSTS or "Origin" in request.headers:
-            raise CollaError("not_allowed", "The API answers local programs only, not web pages.")
+            raise CollaError("not_allowed", "The API accepts requests only from local programs, not from web pages.")
 
     def _handler(self, route: Route[Any, Any]) -> Handler:
         async def handle(request: web.Request) -> web.StreamResponse:
@@ -306,7 +332,13 @@ class Api:
 async def serve(
     node: NodeParts, route: Route[Any, Any], request: web.BaseRequest, path: Mapping[str, str]
 ) -> web.StreamResponse:
-    """What the route answers to this request; `path` has the variable parts of its path. Raises as its handler does."""
+    """Decode the request, run the route's handler and encode its result.
+
+    Args:
+        path: The values of the path parameters, by name.
+    Raises:
+        CollaError: Whatever the handler raises.
+    """
     result = route.handler(Call(node, await _asked(route, request), path))
     if isinstance(result, AsyncIterator):
         return await _stream(request, result)
@@ -314,19 +346,19 @@ async def serve(
 
 
 async def answered(request: web.BaseRequest, work: Awaitable[web.StreamResponse]) -> web.StreamResponse:
-    """The answer, or an `ApiError` that says why there is none."""
+    """Await `work` and return its response, or convert its exception into an `ApiError` response."""
     try:
         return await work
     except CollaError as error:
         status = STATUS_OF_CODE.get(error.code, 400)
         return _json(types.ApiError(error.code, error.message, error.hint), status)
     except UNDECODABLE as error:
-        return _json(types.ApiError("bad_request", f"The request is not right: {error}."), 400)
+        return _json(types.ApiError("bad_request", f"Invalid request: {error}."), 400)
     except web.HTTPException as error:
         return _json(types.ApiError("bad_request", error.reason), error.status, error.headers)
     except Exception as error:
         log.exception("%s %s failed", request.method, request.path)
-        return _json(types.ApiError("internal", f"This is a fault of colla: {error!r}."), 500)
+        return _json(types.ApiError("internal", f"Internal error in colla: {error!r}."), 500)
 
 
 async def _asked(route: Route[Any, Any], request: web.BaseRequest) -> Any:
@@ -335,23 +367,26 @@ async def _asked(route: Route[Any, Any], request: web.BaseRequest) -> Any:
     if route.in_query:
         known = route.request.__struct_encode_fields__
         for name in request.query:
-            # Nobody sees what a misspelt name of a query leaves out.
+            # Reject unknown parameters, because a misspelled one would otherwise be ignored silently.
             if name not in known:
-                hint = f"It has these: {', '.join(known)}."
-                raise CollaError("bad_request", f"The query has no {name!r}.", hint)
+                hint = f"Valid parameters: {', '.join(known)}."
+                raise CollaError("bad_request", f"Unknown query parameter {name!r}.", hint)
         return msgspec.convert(dict(request.query), route.request, strict=False)
     return decode_public(await request.read() or b"{}", route.request)
 
 
 async def _stream(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
-    """Line by line, until there are no more or nobody listens. An error that comes at once is an answer as any other."""
+    """Send `values` as NDJSON until they end or the client disconnects.
+
+    An error within `EARLY_ERROR_WAIT_S` is raised, so that it becomes a normal error response.
+    """
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     begun = asyncio.Event()
     telling = asyncio.ensure_future(_tell(response, values, begun))
     try:
         await asyncio.wait({telling}, timeout=ERROR_AT_ONCE_S)
         if telling.done():
-            # Either it failed, or all of it is known: what fails from here on ends the stream.
+            # Raise an early failure now. After the headers are sent, a failure only ends the stream.
             telling.result()
         await response.prepare(request)
         begun.set()
@@ -380,7 +415,7 @@ def _json(value: Any, status: int = 200, headers: Any = None) -> web.Response:
 
 @contextlib.contextmanager
 def _short_path(path: Path) -> Iterator[str]:
-    """A socket's path may have 107 bytes: longer ones are bound through a link to the folder."""
+    """Yield a bindable path for the socket, using a symlink if `path` nears the limit of 107 bytes."""
     if len(os.fsencode(path)) < 100:
         yield str(path)
         return
@@ -391,7 +426,7 @@ def _short_path(path: Path) -> Iterator[str]:
 
 
 def document(routes: Sequence[Route[Any, Any]]) -> dict[str, Any]:
-    """The OpenAPI 3.1 description of these routes, as plain values."""
+    """Return the OpenAPI 3.1 document for `routes` as a JSON-compatible dict."""
     kinds: list[Any] = [types.ApiError]
     for route in routes:
         kinds += [route.answer] if route.request is None else [route.answer, route.request]
@@ -406,8 +441,7 @@ def document(routes: Sequence[Route[Any, Any]]) -> dict[str, Any]:
         "info": {
             "title": "colla local API",
             "version": colla.__version__,
-            "description": "HTTP/1.1 on the Unix socket `api.sock` in the group's folder; the token is in `api.token`"
-            " beside it. Streams are NDJSON: one value per line.",
+            "description": "HTTP/1.1 on the Unix socket `api.sock` in the group directory. The token is in the file `api.token` next to it. Streams are NDJSON: one value per line.",
         },
         "servers": [{"url": "http://colla"}],
         "security": [{"token": []}],
@@ -447,7 +481,7 @@ def _operation(
 
 
 def _errors(route: Route[Any, Any], schema: dict[str, Any]) -> dict[str, Any]:
-    """The codes of each status: those that every route has, and its own."""
+    """Return the route's OpenAPI error responses, with the error codes grouped by HTTP status."""
     codes: dict[str, list[str]] = {}
     for code in (*ALWAYS, *route.errors):
         status = "500" if code == "internal" else str(STATUS_OF_CODE.get(code, 400))

@@ -1,4 +1,7 @@
-"""Routes about services: created, changed, run, found, reached, eliminated; and their secrets, whose values only their owner is shown."""
+"""API routes for services: deployment, lifecycle, placement, logs, port forwards and secrets.
+
+Only a service's owner can read the values of its secrets.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +54,13 @@ from colla.node.history.historian import erased_at_s
 from colla.node.runner import now
 
 NOTHING_EXECUTED: Final = "static"
-"""The kind of environment of which no program could read a secret."""
+"""The environment kind that only serves files and therefore cannot use secrets."""
 ANY, MINE, MEMBER, COMPUTER = "any", "mine", "member:", "node:"
-"""The words in which people say who may run a service."""
+"""The keywords and prefixes of a `runs_on` list."""
 ROOM_ASKED_MAX: Final = 32
-"""With more computers than these, nobody is told beforehand that none has room."""
+"""The placement check is skipped in groups with more executors than this."""
 MEETING_S, MEETING_LOOK_S = 3.0, 0.05
-"""Who has just joined or started has not heard yet who is here: so long "nobody runs services" is not believed."""
+"""How long the placement check waits for an executor. A node that just started knows of no online nodes."""
 
 routes = Routes()
 _WRITING = ("not_found", "not_owner", *WRITE_ERRORS)
@@ -65,7 +68,7 @@ _SECRET_CHANGING = (*_WRITING, "guest")
 
 
 async def _locate(call: Call[Any], service: Service) -> None:
-    """Ask where an active one runs; when nobody can be asked now, what is known already has to do."""
+    """Look up where an active service runs. If the lookup fails, the cached locations remain."""
     if service.active:
         with contextlib.suppress(CollaError):
             await call.ask(LocateService(service.id))
@@ -73,10 +76,10 @@ async def _locate(call: Call[Any], service: Service) -> None:
 
 @routes.get("services")
 async def service_reports(call: Call[None]) -> tuple[types.ServiceReport, ...]:
-    """All existing services that are not in the bin."""
+    """List all services, except those in the trash."""
     core = call.core
     for service in core.catalogue.services():
-        # Where those run that nobody here watched so far is asked first.
+        # Look up the locations of services that this node does not watch yet.
         if service.active and not core.user.is_watching(service.id):
             await _locate(call, service)
     reports = [_service_report(call.node, one) for one in core.catalogue.services() if not one.binned_ms]
@@ -84,7 +87,7 @@ async def service_reports(call: Call[None]) -> tuple[types.ServiceReport, ...]:
 
 
 def _service_report(node: NodeParts, service: Service) -> types.ServiceReport:
-    """One service with the locations known now."""
+    """Describe a service, using the cached replica locations."""
     core = node.core
     if service.active:
         core.user.watch(service.id, now())
@@ -130,12 +133,16 @@ def _runs_on_words(node: NodeParts, service: Service) -> tuple[str, ...]:
 
 
 def _runs_on_of(call: Call[Any], words: tuple[str, ...]) -> RunsOn:
-    """By ids: a name may become another's. Raises `CollaError`: `not_found`, `bad_runs_on`."""
+    """Resolve `runs_on` selectors to member and node ids, because names can be reassigned.
+
+    Raises:
+        CollaError: `not_found` or `bad_runs_on`.
+    """
     if words == (ANY,):
         return RunsOn()
     if ANY in words or not 1 <= len(words) <= NAMED_MAX:
-        hint = f"Name 1 to {NAMED_MAX} members and computers, as in `ben node:attic`; or say `mine`, or `any` alone."
-        raise CollaError("bad_runs_on", "That does not say who may run the service.", hint)
+        hint = f"List 1 to {NAMED_MAX} members and nodes, as in `ben node:attic`, or use `mine`. `any` must be used alone."
+        raise CollaError("bad_runs_on", "The list of nodes allowed to run the service is invalid.", hint)
     members, nodes = set(), set()
     for word in words:
         if word.startswith(COMPUTER):
@@ -148,18 +155,18 @@ def _runs_on_of(call: Call[Any], words: tuple[str, ...]) -> RunsOn:
 
 @routes.get("services/{name}", "not_found")
 async def _service(call: Call[None]) -> types.ServiceReport:
-    """One service with fresh locations."""
+    """Get a service with its current replica locations."""
     await _locate(call, call.service())
     return _service_report(call.node, call.service())
 
 
 @routes.get("services/{name}/why", "not_found", "inactive", "timeout")
 async def _why(call: Call[types.WhyRequest]) -> types.WhyReport:
-    """Why the replicas of the service run where they run."""
+    """Explain the placement of a service's replicas, including recent failures."""
     service = call.service()
     if not service.active:
         raise CollaError(
-            "inactive", "The service is not active, so nothing runs.", "Activate it: `colla activate`."
+            "inactive", "The service is not active, so it has no replicas.", "Run `colla activate` to start it."
         )
     core = call.core
     status: DataStatus | None = await call.ask(DescribeData(service.id)) if service.seats else None
@@ -168,9 +175,9 @@ async def _why(call: Call[types.WhyRequest]) -> types.WhyReport:
     except CollaError as error:
         if error.code != "no_master":
             raise
-        text = "No computer looks after this service right now."
+        text = "The service has no master at the moment."
         raise CollaError(
-            error.code, text, "Try again in a few seconds; `colla status` shows who is here."
+            error.code, text, "Try again in a few seconds. `colla status` shows which nodes are online."
         ) from error
     lines = tuple(
         types.WhyLineReport(
@@ -201,13 +208,12 @@ async def _address_advice(call: Call[Any], service: Service) -> tuple[str, ...]:
     if said.domains or not await call.node.gateway.links_home(call.core.shown_name(service)):
         return ()
     return (
-        f"Its pages have absolute links to {said.home}. Gateways mend those for phones, but not what stands in its mails and scripts."
-        f" A domain gives everybody one address: deploy it with --public --domain {said.name}.example.org.",
+        f"Its pages contain absolute links to {said.home}. Gateways rewrite these links for phones, but not in emails or scripts. To give everyone the same address, deploy it with `--public --domain {said.name}.example.org`.",
     )
 
 
 async def _failures(call: Call[Any], service: Service, found: Explanation) -> tuple[types.FailureReport, ...]:
-    """The master knows where replicas failed; those computers know how."""
+    """Ask the nodes on which the master saw replicas fail for the details of those failures."""
     nodes = [one.node for one, _ in found.failed if call.core.setting.may_run(one.node, service.id)]
     endings = await call.node.questions.endings(service.id, nodes) if nodes else {}
     reports = []
@@ -225,7 +231,7 @@ async def _failures(call: Call[Any], service: Service, found: Explanation) -> tu
 
 @routes.post("placement-check", "no_capacity")
 async def check_room(call: Call[types.RoomRequest]) -> types.Done:
-    """Find out whether a computer that is here would take a service, before its files are stored."""
+    """Check whether any online node could run a service, before its files are uploaded."""
     core, setting, me = call.core, call.core.setting, call.core.setting.member()
     said = msgspec.structs.asdict(call.body.specification)
     wanted = SignedSpecification(
@@ -238,10 +244,10 @@ async def check_room(call: Call[types.RoomRequest]) -> types.Done:
         here = node == setting.me
         room = core.executor.room_for(service) if here else await call.node.questions.room(service, node)
         if (entry := setting.presence.entry(node)) is None:
-            return "it has just gone"
+            return "it has just gone offline"
         gives, member = entry.announcement.contribution, core.membership.owner_of(node) or me
         holds = any(one.node == node for one in core.user.locations(service))
-        # An environment that is given may be starting just now.
+        # Use the contributed environments instead of the running ones, because one may still be starting.
         candidate = Candidate(node, member, gives, gives.environments, room, holds, 0.0)
         return unfit_reason(candidate, wanted, core.member_name(me))
 
@@ -258,7 +264,7 @@ async def check_room(call: Call[types.RoomRequest]) -> types.Done:
 
 @routes.get("nodes/{name}/what-if", "not_found")
 async def _what_if(call: Call[None]) -> tuple[types.ForecastReport, ...]:
-    """What would become of the services on a computer if it died now, as their masters would decide."""
+    """Predict what would happen to the services on a node if that node failed now."""
     core, dead = call.core, call.computer(call.path["name"])
     said = {one.service: one for one in await _masters_say(call, dead)}
     keeping = [one for one in core.catalogue.services() if one.active and one.specification.keeps]
@@ -282,7 +288,7 @@ async def _masters_say(call: Call[None], dead: NodeId) -> tuple[types.ForecastRe
 
     there = [one for one in await service_reports(call) if any(at.node == dead.hex() for at in one.locations)]
     forecasts = await asyncio.gather(*map(forecast, there))
-    # Each master speaks of its own service, and all may count on the same free room.
+    # Each master considers only its own service, so several may count on the same free capacity.
     asked: dict[NodeId, float] = {}
     for one in filter(None, forecasts):
         for node, share in one.takers:
@@ -303,12 +309,12 @@ async def _masters_say(call: Call[None], dead: NodeId) -> tuple[types.ForecastRe
 
 @routes.get("services/{name}/logs", "not_found")
 async def _logs(call: Call[types.LogsRequest]) -> AsyncIterator[types.LogLineReport]:
-    """What all replicas of the service wrote, in the order of time."""
+    """Stream the logs of all replicas of a service in chronological order."""
     service = call.service()
     await _locate(call, service)
     unready, failed = [], [call.core.identity.node]
     if service.active and call.core.user.master_of(service.id):
-        with contextlib.suppress(CollaError):  # Without a master, those that are known to run have to do.
+        with contextlib.suppress(CollaError):  # Without a master, query only the known replicas.
             found: Explanation = await call.ask(ExplainService(service.id))
             executors = call.core.setting.executors_for(service.id)
             unready = [one.node for one in found.replicas if one.node in executors]
@@ -322,7 +328,7 @@ async def _logs(call: Call[types.LogsRequest]) -> AsyncIterator[types.LogLineRep
 
 @routes.post("services/{name}/exec", "not_found", "not_running", "bad_command")
 async def _exec(call: Call[types.ExecCommand]) -> AsyncIterator[types.ExecOutputReport]:
-    """Run a command beside a replica of the service; its output as it comes."""
+    """Run a command in a replica of a service and stream its output."""
     service, body = call.service(), call.body
     await _locate(call, service)
     async for output in call.node.questions.run(
@@ -333,7 +339,7 @@ async def _exec(call: Call[types.ExecCommand]) -> AsyncIterator[types.ExecOutput
 
 @routes.get("services/{name}/stats", "not_found")
 async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
-    """What each replica of the service uses now."""
+    """Get the current resource usage of each replica of a service."""
     service = call.service()
     await _locate(call, service)
     return await call.node.questions.stats(service.id)
@@ -343,11 +349,11 @@ async def _stats(call: Call[None]) -> tuple[types.ReplicaStatsReport, ...]:
     "services", "bad_replicas", "bad_secret_name", "too_many_secrets", "bad_runs_on", "in_trash", *_WRITING
 )
 async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
-    """Create a service, or modify the one of this name that the member owns."""
+    """Create a service, or update the caller's service of the same name."""
     body = call.body
     usual = 3 if body.specification.environment == NOTHING_EXECUTED else 1
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
-        raise CollaError("bad_replicas", f"A service has 1 to {REPLICAS_MAX} copies.")
+        raise CollaError("bad_replicas", f"The number of replicas must be between 1 and {REPLICAS_MAX}.")
     core = call.core
     specification = _specification(body)
     if specification.used_by:
@@ -365,8 +371,8 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
         return _written(call, written, created=True)
     if existing.binned_ms:
         name = existing.name
-        hint = f"Bring it back first (`colla trash restore {name}`), or erase it to begin anew (`colla rm {name} --purge`)."
-        raise CollaError("in_trash", f"{name} is in the bin, with its data.", hint)
+        hint = f"Restore it first with `colla trash restore {name}`, or delete it permanently with `colla rm {name} --purge`."
+        raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     warning = ""
     if (
         existing.specification.keeps
@@ -387,7 +393,10 @@ async def deploy(call: Call[types.DeployRequest]) -> types.WrittenAnswer:
 def _keeps(
     call: Call[types.DeployRequest], specification: SignedSpecification, existing: Service | None
 ) -> Keeps | None:
-    """What the service keeps from now on. A forgotten `--volume` must never cost data: folders are only added."""
+    """Merge the requested volume settings with the existing ones.
+
+    Paths are only ever added, so that a forgotten `--volume` cannot lose data.
+    """
     said, before = specification.keeps, existing.specification.keeps if existing else None
     if said is None:
         return before
@@ -408,13 +417,13 @@ def _keeps(
 
 @routes.post("services/{name}/activate", *_WRITING)
 async def _activate(call: Call[None]) -> types.WrittenAnswer:
-    """Let the group keep replicas of the service running."""
+    """Activate a service, so that the group keeps its replicas running."""
     return _written(call, await call.ask(SetActive(call.service().id, True)))
 
 
 @routes.post("services/{name}/deactivate", *_WRITING)
 async def _deactivate(call: Call[None]) -> types.WrittenAnswer:
-    """Stop all replicas; the service goes on existing."""
+    """Deactivate a service. Its replicas stop, but the service is not removed."""
     return _written(call, await call.ask(SetActive(call.service().id, False)))
 
 
@@ -427,12 +436,12 @@ async def _restart(call: Call[None]) -> types.WrittenAnswer:
 
 @routes.post("services/{name}/scale", *_WRITING)
 async def _scale(call: Call[types.ScaleRequest]) -> types.WrittenAnswer:
-    """Ask for another number of replicas; of seats, where the service keeps data."""
+    """Set the number of replicas, or the number of volume replicas of a stateful service."""
     service = call.service()
     if keeps := service.specification.keeps:
         if not 1 <= call.body.replicas <= SEATS_MAX:
-            text = f"{service.name} runs once, and 1 to {SEATS_MAX} computers keep its data."
-            raise CollaError("bad_replicas", text, "Choose one of these numbers.")
+            text = f"{service.name} is stateful: it runs one replica and can have 1 to {SEATS_MAX} volume replicas."
+            raise CollaError("bad_replicas", text, "Choose a number in this range.")
         keeps = msgspec.structs.replace(keeps, seats=call.body.replicas)
         specification = msgspec.structs.replace(service.specification, keeps=keeps)
         return _written(call, await call.ask(ModifyService(service.id, specification)))
@@ -441,14 +450,14 @@ async def _scale(call: Call[types.ScaleRequest]) -> types.WrittenAnswer:
 
 @routes.post("services/{name}/runs-on", "bad_runs_on", *_WRITING)
 async def _runs_on(call: Call[types.RunsOnRequest]) -> types.WrittenAnswer:
-    """Say whose computers may master and run the service, and get its secrets."""
+    """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = _runs_on_of(call, call.body.runs_on)
     return _written(call, await call.ask(EntrustService(call.service().id, runs_on)))
 
 
 @routes.delete("services/{name}", *_WRITING)
 async def _eliminate(call: Call[types.EliminateRequest]) -> types.WrittenAnswer:
-    """Remove the service for good; one that keeps data goes into the bin first."""
+    """Remove a service. A stateful service moves to the trash unless `purge` is set."""
     service = call.service()
     if service.specification.keeps and not call.body.erase:
         return _written(call, await call.ask(SetActive(service.id, False, now().wall_ms)))
@@ -459,42 +468,46 @@ async def _eliminate(call: Call[types.EliminateRequest]) -> types.WrittenAnswer:
 
 @routes.post("services/{name}/login-link", "not_found")
 async def _entrance(call: Call[None]) -> types.EntranceReport:
-    """Get an address that lets a browser in which does not run as the member."""
+    """Create a one-time login link to a service for a browser that runs as another OS user."""
     name = call.core.shown_name(call.service())
     return types.EntranceReport(name, call.node.gateway.entrance(name), not system_tells())
 
 
 @routes.post("forwards", "service_unknown", "port_unknown", "port_in_use", "too_many_forwards")
 async def _forward(call: Call[types.ForwardRequest]) -> types.ForwardAnswer:
-    """Open a local TCP port to live replicas of the service."""
+    """Forward a local port to the running replicas of a service."""
     forward = await call.node.forwards.open(call.body.service, call.body.port or None, to=call.body.to)
     return types.ForwardAnswer(call.body.service, forward.port, forward.udp)
 
 
 @routes.delete("forwards/{port}", "not_found")
 async def _close_forward(call: Call[None]) -> types.Done:
-    """Close a local port that was opened before: `8000`, or `8000udp`."""
+    """Close a port forward, identified by its local port: `8000` or `8000udp`."""
     text = call.path["port"]
     for forward in call.node.forwards.all:
         if str(forward.port) + ("udp" if forward.udp else "") == text:
             await forward.close()
             return types.Done()
-    raise CollaError("not_found", f"No forward is open at port {text}.")
+    raise CollaError("not_found", f"There is no port forward on port {text}.")
 
 
 def _user(call: Call[Any], name: str) -> str:
-    """The id of a service in `used_by`. A short name may be anybody's by the next deploy: here it means one of the member's own."""
+    """Resolve an entry of `used_by` to a service id.
+
+    A name without `--MEMBER` matches only the caller's own services, because another member could take the
+    name before the next deployment.
+    """
     core = call.core
     me = core.membership.owner_of(core.identity.node)
-    # Anybody can give a member a service: what the member made comes first.
+    # Prefer services that their owner created, because anyone can transfer a service to a member.
     for service in sorted(core.catalogue.services(), key=lambda one: one.owner != one.specification.owner):
         names = (service.id.hex(), f"{service.name}--{core.member_name(service.owner)}")
         if name in names or (name == service.name and service.owner == me):
             return service.id.hex()
     raise CollaError(
         "not_found",
-        f"`used_by` names {name!r}, and there is no service of that name{'' if '--' in name else ' among yours'}.",
-        "Deploy that one first. Another member's is written NAME--MEMBER.",
+        f"`used_by` lists {name!r}, but there is no such service{'' if '--' in name else ' among your services'}.",
+        "Deploy that service first. Refer to another member's service as NAME--MEMBER.",
     )
 
 
@@ -506,7 +519,7 @@ def _written(call: Call[Any], written: Written, *, created: bool = False) -> typ
 
 
 def _specification(body: types.DeployRequest) -> SignedSpecification:
-    """The owner and the version are set by the user agent."""
+    """Build the specification from a request. The user agent sets the owner and version later."""
     said = msgspec.structs.asdict(body.specification)
     said["secrets"] = check_secret_names(body.specification.secrets)
     said["domains"] = tuple(domain.lower() for domain in body.specification.domains)
@@ -517,7 +530,7 @@ def _specification(body: types.DeployRequest) -> SignedSpecification:
 
 @routes.get("services/{name}/secrets", "not_found")
 async def _secrets(call: Call[None]) -> tuple[types.SecretReport, ...]:
-    """The names of the secrets of a service that are set or needed."""
+    """List the names of the secrets that a service has or requires."""
     service = call.service()
     needed = service.specification.secrets
     reports = [_secret_report(call, secret, needed) for secret in service.secrets]
@@ -527,10 +540,10 @@ async def _secrets(call: Call[None]) -> tuple[types.SecretReport, ...]:
 
 @routes.post("services/{name}/secret-values", "not_found", "not_owner")
 async def _secret_values(call: Call[None]) -> types.SecretValues:
-    """The values of those secrets of an own service that this computer can read."""
+    """Get the secret values that this node can decrypt. Only the service's owner may do this."""
     core, service = call.core, call.service()
     if service.owner != core.membership.owner_of(core.identity.node):
-        text = f"The secrets of {service.name} are shown to its owner only."
+        text = f"Only the owner of {service.name} can read its secrets."
         raise CollaError("not_owner", text, f"Ask {core.member_name(service.owner)}.")
     return types.SecretValues({name: value.text for name, value in core.keyring.reveal(service.id)})
 
@@ -545,11 +558,11 @@ async def _secret_values(call: Call[None]) -> types.SecretValues:
     "not_supported",
 )
 async def _set_secrets(call: Call[types.SecretsRequest]) -> types.WrittenAnswer:
-    """Give secrets of a service new values; its replicas are replaced by ones that have them."""
+    """Set secrets of a service. Its replicas restart with the new values."""
     service = call.service()
     if service.specification.environment == NOTHING_EXECUTED:
         raise CollaError(
-            "not_supported", f"{service.name} is a web site of files: no program of it could read a secret."
+            "not_supported", f"{service.name} is a static site, so it cannot use secrets."
         )
     values = tuple((name, Hidden(value)) for name, value in sorted(call.body.secrets.items()))
     return _written(call, await call.ask(SetSecrets(service.id, values)))
@@ -557,7 +570,7 @@ async def _set_secrets(call: Call[types.SecretsRequest]) -> types.WrittenAnswer:
 
 @routes.delete("services/{name}/secrets/{secret}", *_SECRET_CHANGING)
 async def _remove_secret(call: Call[None]) -> types.WrittenAnswer:
-    """Take a secret away; the replicas of the service are replaced by ones without it."""
+    """Remove a secret of a service. Its replicas restart without it."""
     service = call.service()
     return _written(call, await call.ask(RemoveSecrets(service.id, (call.path["secret"],))))
 

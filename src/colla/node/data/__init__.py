@@ -1,13 +1,16 @@
-"""The data that services keep, as far as they are on this computer. The core decides who may write; here it is done.
+"""Stores and replicates the volumes of stateful services on this node.
+
+The core (`colla.core.volumes`) decides which node may write. This package performs the I/O.
 
 | file | owns |
 | --- | --- |
-| `all_seats.py` | `Data`: what the rest of the node sees; the core's effects; who may open a stream |
-| `following.py` | the talk with a program's follower: laying, batches, marks |
-| `copying.py`, `wire.py` | states on their way between seats; the words for that, deltas, the upload limit |
-| `seat.py` | one seat on the loop: the fence, syncing, branches, upkeep |
-| `standby.py` | large data as plain files, for a quick start |
-| `versions.py` | its file: log, warm copy and branches as versions |
+| `manager.py` | `VolumeManager`: the interface for the rest of the node, effects, stream authorization |
+| `ingest.py` | the session with a capture sidecar: materializing, change batches, flush barriers |
+| `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
+| `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
+| `warm_cache.py` | plain-file copies of large volumes, for fast failover |
+| `store.py` | the multi-version SQLite file of a volume replica |
+| `snapshots/` | snapshots, export and restore |
 """
 
 from colla.node.data.all_seats import Data, Snapshot

@@ -1,7 +1,11 @@
-"""All seats of this computer: performs the core's `SeatEffect`s, lets in the streams that it allows, and answers the rest of the node.
+"""Manages all volume replicas on this node.
 
-Each service has a folder with the seat's file and, where its program has run, the live folders, into which only the follower looks.
-Invariant: a seat's effects are performed one after the other, but a fence stands from the moment in which it is asked for.
+The manager performs the core's `VolumeEffect`s, serves the replication streams that the core has authorized,
+and is the interface for the rest of the node. Each service has a directory with its store file. If the
+service has run here, that directory also holds the live directories, which only the capture sidecar inspects.
+
+Invariant: the effects for one volume replica are performed in order, but a fence takes effect as soon as it
+is requested.
 """
 
 from __future__ import annotations
@@ -48,14 +52,14 @@ from colla.node.links import LinkStream
 log = logging.getLogger(__name__)
 
 SPARE = "spare-"
-"""So begins the name of what is on its way in or out, and goes at the next start."""
+"""The name prefix of directories that are being staged or deleted. They are removed at startup."""
 SPARED = "damaged"
-"""The live folders of a seat that was ruined, and goes on from nothing."""
+"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
 ENDED_MAX = 1024
-"""Replicas that are remembered after their end, for their answers that are still on the way."""
+"""How many ended replicas are remembered, because their responses may still be in flight."""
 OPENING_S = 10.0
 STREAMS_MAX = 8
-"""That one seat serves at a time."""
+"""How many streams one volume replica serves concurrently."""
 SNAPSHOT_WAIT_S = 3.0
 HOLD_S = 600.0
 
@@ -64,7 +68,7 @@ Asked = FenceSeat | FetchState | FollowPen | HoldPen | PutAside | DropSeat
 
 
 class Snapshot:
-    """One state, which stays as it is."""
+    """A read-only view of a volume at one point in time. Later writes do not affect it."""
 
     def __init__(self, seat: Seat, version: Version) -> None:
         self._seat, self._store, self._version = seat, seat.store, version
@@ -72,8 +76,13 @@ class Snapshot:
         self.size_bytes = version.tally.size_bytes
 
     async def changes(self) -> AsyncIterator[Change]:
-        """What makes it from nothing: by their paths, each file followed by its pages but those of zeros. Raises `CollaError`."""
-        await self._seat.inventory(self._version, own=False, store=self._store)  # That checks the rows.
+        """Yield the volume's full contents in path order: each entry, followed by its non-zero pages.
+
+        Raises:
+            CollaError: The stored data is corrupt or cannot be read.
+        """
+        # Listing verifies the rows against the digest.
+        await self._seat.inventory(self._version, own=False, store=self._store)
         async for portion in self._seat.read(
             self._version, self._store.plan(0, self._version.number), self._store
         ):
@@ -82,7 +91,7 @@ class Snapshot:
 
 
 class Data:
-    """See the module's docstring."""
+    """Owns this node's volume replicas, performs the core's volume effects and serves replication."""
 
     def __init__(self, folder: Path, around: Surroundings, ask: Callable[[Request], Awaitable[Any]]) -> None:
         self._folder, self._around, self._ask = folder, around, ask
@@ -101,6 +110,7 @@ class Data:
             self._chores.spawn(_delete(left))
 
     async def close(self) -> None:
+        """Fence all volume replicas, stop their background tasks and close their files."""
         self.fence_all()
         await self._chores.end()
         for seat in list(self._seats.values()):
@@ -108,23 +118,25 @@ class Data:
             await seat.close()
 
     def seat(self, service: ServiceId) -> Seat:
-        """Perhaps one that has nothing on the disk."""
+        """Return the service's volume replica on this node, creating an in-memory one without data if
+        needed.
+        """
         if service not in self._seats:
             self._seats[service] = Seat(service, self._folder / service.hex(), self._around, self.disk_bytes)
         return self._seats[service]
 
     def services(self) -> tuple[ServiceId, ...]:
-        """Those of which this computer has data."""
+        """Return the services whose volume is stored and open on this node."""
         return tuple(service for service, seat in self._seats.items() if seat.exists)
 
     def disk_bytes(self) -> int:
-        """What all seats take."""
+        """Return the disk space that all volume replicas on this node use, in bytes."""
         return sum(seat.disk_bytes for seat in self._seats.values())
 
     # -- the core's effects ---------------------------------------------------------------------------------
 
     def perform(self, effect: SeatEffect) -> None:
-        """Returns at once; outcomes are posted."""
+        """Start performing `effect` and return immediately. Any outcome is posted to the core as an event."""
         seat = self.seat(effect.service)
         if isinstance(effect, SetDoor):
             seat.door = effect.door
@@ -140,10 +152,10 @@ class Data:
                 seat.fence()
             self._chores.spawn(self._conclude(seat, effect, self._fences[seat.service]))
         else:
-            raise TypeError(f"no performer for {effect!r}")
+            raise TypeError(f"unsupported volume effect: {effect!r}")
 
     def fence_all(self) -> None:
-        """The agents have ended: nothing that they allowed holds."""
+        """Fence every volume replica and close its output gate, because the core has stopped."""
         for seat in self._seats.values():
             self._fences[seat.service] += 1
             seat.door = Door()
@@ -161,10 +173,10 @@ class Data:
                 await self._carry_out(seat, effect, lambda: fences != self._fences[seat.service])
             except Exception as error:
                 if not isinstance(error, BROKEN_OFF):
-                    log.exception("a fault of colla while performing %s", type(effect).__name__)
+                    log.exception("internal error while performing %s", type(effect).__name__)
                 seat.fence()
                 seat.failed(error)
-                self._around.post(SeatFailed(effect.id, str(error) or "the other computer fell silent"))
+                self._around.post(SeatFailed(effect.id, str(error) or "the other node stopped responding"))
             else:
                 self._around.post(SeatStood(effect.id, seat.contents))
 
@@ -183,11 +195,12 @@ class Data:
                     seat.role, seat.ballot, seat.partners = "follows", ballot, (ballot.node,)
             case HoldPen(ballot=ballot, ancestors=ancestors):
                 if ancestors and ancestors[-1] != seat.head.position:
-                    # It was ruined since the core looked: under the new ballot, nothing would outweigh all.
+                    # The store was found corrupt and reset after the election. Under the new ballot, its
+                    # empty state would override every other volume replica.
                     raise CollaError(
                         "volume_corrupt",
-                        "This computer's copy of the data is not what it was.",
-                        "Check its disk.",
+                        "The volume replica on this node changed unexpectedly during the election and may be corrupt.",
+                        "Check this node's disk.",
                     )
                 _spare_live(seat)
                 await seat.run(seat.store.discard)
@@ -243,22 +256,29 @@ class Data:
             await seat.run(partial(sync_folder, self._folder))
 
     def _throw_away(self, folder: Path) -> None:
-        """It is gone at once, and deleted in the background. From any thread; raises `OSError`."""
+        """Rename the directory away immediately and delete it in the background.
+
+        Thread-safe; raises `OSError`.
+        """
         if folder.exists():
-            # Within its own folder: moving it to another takes a right to write to it, which those of containers do not give.
+            # Rename it within its parent. Moving it elsewhere requires write permission on the directory
+            # itself, which directories owned by containers do not grant.
             away = folder.rename(folder.with_name(_spare_name()))
             self._loop.call_soon_threadsafe(lambda: self._chores.spawn(_delete(away)))
 
-    # -- other seats ----------------------------------------------------------------------------------------
+    # -- replication streams --------------------------------------------------------------------------------
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """A stream that another computer has opened. Unless the core has named that one, it learns and changes nothing."""
+        """Serve a replication stream that `peer` opened.
+
+        The stream is closed without reading or changing any data unless the core has authorized that peer.
+        """
         seat = None
         async with contextlib.aclosing(wire.Line(stream, self._around.upload)) as line:
             try:
                 opening = await line.hear(wire.Word, OPENING_S, wire.OPENING_BYTES_MAX)
                 if not isinstance(opening, wire.Feeding | wire.Fetching | wire.PageWanted):
-                    raise Malformed("no opening")
+                    raise Malformed("the stream does not start with a request")
                 seat = self._seats.get(opening.service)
                 if seat is not None and peer in seat.partners and self._streams[seat.service] < STREAMS_MAX:
                     self._streams[seat.service] += 1
@@ -268,20 +288,27 @@ class Data:
                         self._streams[seat.service] -= 1
             except BROKEN_OFF as error:
                 level = logging.WARNING if isinstance(error, Malformed) else logging.DEBUG
-                log.log(level, "data from or for %s: %r", short(peer), error)
+                log.log(level, "volume stream with %s failed: %r", short(peer), error)
                 if seat is not None:
                     seat.failed(error)
 
-    # -- programs -------------------------------------------------------------------------------------------
+    # -- running replicas -----------------------------------------------------------------------------------
 
     async def live_folder(self, service: ServiceId) -> Path:
-        """Where an environment has what the program keeps that is about to be started."""
+        """Return the directory that will hold the volume's files for a replica that is about to start.
+
+        If the service has a warm cache, the cache is moved there first.
+        """
         seat, standby = self.seat(service), self._standbys.get(service)
         seat.ready = await standby.hand_over() if standby else None
         return seat.folder / LIVE
 
     def attach(self, service: ServiceId, replica: ReplicaId, where: Callable[[], Awaitable[str]]) -> None:
-        """A replica that keeps data was started, or found running. `where` tells its follower's socket."""
+        """Start capturing the writes of a stateful replica that was just started or recovered.
+
+        Args:
+            get_socket_path: Returns the path of the Unix socket of the replica's capture sidecar.
+        """
         if replica not in self._followings:
             for old in [one for one, following in self._followings.items() if following.over][:-ENDED_MAX]:
                 del self._followings[old]
@@ -291,39 +318,48 @@ class Data:
             following.resume()
 
     def ready(self, replica: ReplicaId) -> None:
-        """Its program has begun to serve."""
+        """Record that the replica has finished starting and now serves requests."""
         if following := self._followings.get(replica):
             following.ready()
 
     async def ended(self, replica: ReplicaId) -> None:
-        """It has ended. Returns when the core has been told of its last batch."""
+        """Record that the replica has exited, and wait until its last writes are synced and reported to the
+        core.
+        """
         if following := self._followings.get(replica):
             await following.end()
 
     def keeps(self, service: ServiceId) -> bool:
-        """Whether a program of it that keeps data has run here."""
+        """Return whether a stateful replica of the service has run on this node since the node started."""
         return service in self._newest
 
     def closed(self, service: ServiceId, replica: ReplicaId) -> str:
-        """Why requests must not reach the program; empty if they may, or it keeps nothing."""
+        """Return why requests must not reach the replica, or "" if they may or if it has no volume."""
         following = self._followings.get(replica)
         return following.closed() if following and following.seat.service == service else ""
 
     async def confirmed(self, service: ServiceId, replica: ReplicaId) -> None:
-        """Wait until all that the program has committed by now is confirmed, and the door is open; for as long as the upload takes.
+        """Wait until everything the replica has written so far is committed and the output gate is open.
 
-        Raises `CollaError("volume_unavailable")` with the reason, as the end of a sentence: what was read from the program must not leave then.
+        Returns at once for a replica without a volume. Slow replication has no timeout.
+
+        Raises:
+            CollaError: `volume_unavailable` if this node stops being primary, capture fails, or the gate
+                stays closed for 15 s. The message is a sentence fragment. The caller must then discard the
+                pending response.
+
+        Source: output commit (Remus, NSDI 2008).
         """
         following = self._followings.get(replica)
         if following and following.seat.service == service:
             await following.confirmed()
 
     def condition(self, service: ServiceId) -> Condition | None:
-        """How the data are captured; None unless the program runs here."""
+        """Return the capture sidecar's latest status report, or None if the service is not running here."""
         following = self._newest.get(service)
         return following.condition if following and not following.over else None
 
-    # -- people ---------------------------------------------------------------------------------------------
+    # -- user operations ------------------------------------------------------------------------------------
 
     async def _opened(self, service: ServiceId) -> Seat:
         seat = self.seat(service)
@@ -333,16 +369,23 @@ class Data:
         return seat
 
     async def drop_branch(self, service: ServiceId, name: str) -> None:
-        """Raises `CollaError("no_such_branch")`."""
+        """Delete a branch of the service's volume.
+
+        Raises `CollaError` (`no_such_branch`) if it is not here.
+        """
         seat = await self._opened(service)
         _branch(seat, name)
         await seat.drop_branches(lambda branch: branch.name == name)
 
     @contextlib.asynccontextmanager
     async def snapshot(self, service: ServiceId, branch: str = "") -> AsyncIterator[Snapshot]:
-        """That branch, or the confirmed state; where nobody says what is confirmed, the newest, which lacks nothing that was.
+        """Pin and yield a view of the named branch or, by default, of the volume's committed state.
 
-        Raises `CollaError`: `no_data`, `no_such_branch`.
+        If this node does not know the commit position, the view shows the newest local state, which includes
+        every committed write.
+
+        Raises:
+            CollaError: `no_data` or `no_such_branch`.
         """
         seat = await self._opened(service)
         with seat.pinned(_branch(seat, branch) if branch else seat.head) as version:
@@ -354,10 +397,19 @@ class Data:
                 yield Snapshot(seat, chosen)
 
     async def replace(self, service: ServiceId, whole: AsyncIterable[Change], why: str) -> str:
-        """On the pen's holder: the state becomes the one that `whole` makes from nothing. Returns, when that is confirmed, the name of
-        the branch with the former one (empty if there was none).
+        """Replace the volume's contents with `full_tree` and wait for the commit. Call this on the primary.
 
-        The program is stopped only when all is read and sound. Raises `CollaError`; also whatever `whole` raises.
+        The service is suspended only after the new contents have been read and validated.
+
+        Args:
+            full_tree: The complete new contents. Any exception that it raises is propagated.
+            reason: The description of the branch that preserves the previous contents.
+
+        Returns:
+            The name of that branch, or "" if the volume had never been written.
+
+        Raises:
+            CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
         """
         seat, folder = await self._opened(service), self._folder / _spare_name()
         staged = await seat.run(partial(Store, folder / "staged.db"))
@@ -367,7 +419,7 @@ class Data:
                 await self._ask(HoldProgram(service, HOLD_S))
                 return await _as_duty(seat, _replace(seat, staged, version, why))
             finally:
-                # Whoever is refused holds nothing.
+                # If the request is refused, there is no suspension to lift.
                 with contextlib.suppress(CollaError):
                     await self._ask(HoldProgram(service, 0))
         finally:
@@ -376,7 +428,10 @@ class Data:
 
 
 def _spare_live(seat: Seat) -> None:
-    """They may be the last sound copy, and the next laying would empty them. Raises `OSError`."""
+    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
+
+    They may hold the last intact copy of the data, and the next materialization would empty them.
+    """
     live, spared = seat.folder / LIVE, seat.folder / SPARED
     if (
         seat.head.position == NOWHERE
@@ -386,8 +441,7 @@ def _spare_live(seat: Seat) -> None:
     ):
         live.rename(spared)
         text = (
-            f"The copy of its data on this computer was damaged. What its program had last is in {spared}: "
-            "pack the folders in there with tar, for `colla volume restore --from`."
+            f"The volume replica on this node was corrupt. The service's last files are in {spared}. To recover them, pack the directories there with tar and run `colla volume restore --from`."
         )
         seat.around.tell(Notice("volume_corrupt", text, seat.service))
 
@@ -398,7 +452,7 @@ async def _serve(
     match opening:
         case wire.Feeding(ballot=ballot):
             if seat.role == "follows" and seat.ballot == ballot:
-                seat.duties.cancel()  # The stream before it may not know that it is dead.
+                seat.duties.cancel()  # The previous stream may not have noticed yet that it is dead.
                 await _as_duty(seat, copying.follow(seat, line))
         case wire.Fetching(position=position):
             if seat.role == "fenced" and seat.head.position == position:
@@ -411,7 +465,7 @@ async def _serve(
 
 
 async def _as_duty(seat: Seat, work: Coroutine[Any, Any, T]) -> T:
-    """Do that, unless the seat is fenced meanwhile."""
+    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens."""
     outcome: list[T | Exception] = []
 
     async def duty() -> None:
@@ -441,7 +495,7 @@ async def _stage(seat: Seat, staged: Store, whole: AsyncIterable[Change]) -> Ver
         await seat.run(partial(staged.write, portion, seat.room_bytes))
         if 0 < bytes_max < staged.open_version.tally.size_bytes:
             hint = "Raise `size` in [volume] and deploy again."
-            raise CollaError("too_large", "These data are more than the service may keep.", hint)
+            raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
 
     try:
         async for change in whole:
@@ -454,7 +508,7 @@ async def _stage(seat: Seat, staged: Store, whole: AsyncIterable[Change]) -> Ver
         await written()
     except Malformed as error:
         raise CollaError(
-            "bad_volume_data", f"These data cannot be kept: {error}.", "Nothing was changed."
+            "bad_volume_data", f"The data cannot be stored in the volume: {error}.", "Nothing was changed."
         ) from error
     return await seat.run(partial(staged.seal, NOWHERE))
 
@@ -484,7 +538,7 @@ def _branch(seat: Seat, name: str) -> Version:
         if branch.name == name:
             return version
     raise CollaError(
-        "no_such_branch", f"This computer has no branch {name!r}.", "`colla volume inspect` lists them."
+        "no_such_branch", f"This node has no branch named {name!r}.", "`colla volume inspect` lists them."
     )
 
 
@@ -495,8 +549,8 @@ def _spare_name() -> str:
 def _fenced() -> CollaError:
     return CollaError(
         "no_primary",
-        "The right to write these data has changed hands meanwhile.",
-        "Look at `colla volume inspect`, then repeat.",
+        "The volume's primary changed during the operation.",
+        "Check the volume with `colla volume inspect`, then try again.",
     )
 
 
@@ -504,4 +558,4 @@ async def _delete(folder: Path) -> None:
     try:
         await asyncio.to_thread(remove_tree, folder)
     except (OSError, RecursionError) as error:
-        log.warning("%s is needed no more, and cannot be deleted: %s", folder, error)
+        log.warning("cannot delete the unused directory %s: %s", folder, error)

@@ -1,8 +1,12 @@
-"""A state on its way from one seat to another: the writer feeds those who follow it, a successor fetches. `wire` has the words.
+"""Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
 
-Every talk begins with what the taker has, by its digest or block by block, never with a position that somebody remembers. Each seat
-is fed at its own pace from the disk: one that is slow gets fewer and larger segments, and costs the others nothing. A segment counts
-only if it leads to the digest that the giver has; what came of one that was broken off is not sent again.
+This resembles log shipping, but a segment is the difference between any two states. `wire.py` defines the
+messages.
+
+Every session starts from what the receiver actually has, identified by its digest or compared block by block,
+and never from a remembered position. Each standby is served from disk at its own pace, so a slow standby gets
+fewer, larger segments and does not delay the others. A segment is accepted only if it produces the sender's
+digest. The received part of an interrupted segment is not sent again.
 """
 
 from __future__ import annotations
@@ -25,26 +29,29 @@ from colla.node.data.wire import Line
 log = logging.getLogger(__name__)
 
 UNDER_WAY_MAX = 16
-"""Segments that a seat has not acknowledged; what is written meanwhile goes into one."""
+"""The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
 AGAIN_FIRST_S, AGAIN_MAX_S = 0.05, 2.0
 CONFIRM_AFTER_S = 0.2
-"""What is confirmed is told with the next segment, or by itself if none comes for so long."""
+"""The commit position is sent with the next segment, or on its own after this delay."""
 
 
-# -- giving ---------------------------------------------------------------------------------------------------
+# -- sending
+# --------------------------------------------------------------------------------------------------
 
 
 class Feed:
-    """Keeps one other seat up to date."""
+    """Streams the primary's writes to one standby and reports its acknowledgments to the core."""
 
     def __init__(self, seat: Seat, node: NodeId) -> None:
         self._seat, self._node, self._ballot = seat, node, seat.ballot
         self._sent: deque[Version] = deque()
-        """What it has acknowledged last, and all since. These are pinned."""
+        """The last acknowledged version and all versions sent since. They are pinned."""
         self._pause_s = AGAIN_FIRST_S
 
     async def run(self) -> None:
-        """Until it is cancelled, or this disk fails."""
+        """Replicate, reconnecting after failures, until canceled, the ballot changes or the local
+        disk fails.
+        """
         seat = self._seat
         try:
             while seat.ballot == self._ballot:
@@ -53,7 +60,7 @@ class Feed:
                         await self._feed(line)
                 except BROKEN_OFF as error:
                     if self._pause_s == AGAIN_FIRST_S:
-                        log.info("data of %s: feeding %s: %r", short(seat.service), short(self._node), error)
+                        log.info("volume of %s: replication to %s failed: %r", short(seat.service), short(self._node), error)
                     seat.failed(error)
                 await asyncio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, AGAIN_MAX_S)
@@ -98,7 +105,7 @@ class Feed:
             position = Position(self._ballot, (await line.hear(wire.Kept, None)).number)
             places = [place for place, one in enumerate(self._sent) if one.position == position]
             if not places:
-                raise Malformed("it acknowledges what it was not sent")
+                raise Malformed("the standby acknowledged a segment that was not sent")
             self._let_go(places[-1])
             self._pause_s = AGAIN_FIRST_S
             seat.around.post(SegmentKept(seat.service, self._node, position))
@@ -110,7 +117,7 @@ def _confirmed(seat: Seat) -> int:
 
 
 async def hand_out(seat: Seat, line: Line) -> None:
-    """Give the newest state to somebody who fetches it."""
+    """Send the newest local state of the volume to a node that is fetching it."""
     base = seat.having((await line.hear(wire.Having)).digest)
     with seat.pinned(seat.head) as head, seat.pinned(base or head):
         await _give_first(seat, line, base, head)
@@ -141,11 +148,12 @@ async def _give(seat: Seat, line: Line, base: int, head: Version, plan: Iterator
         await line.say(wire.Piece(*packed, end, _confirmed(seat)))
 
 
-# -- taking ---------------------------------------------------------------------------------------------------
+# -- receiving
+# ------------------------------------------------------------------------------------------------
 
 
 async def follow(seat: Seat, line: Line) -> None:
-    """Take what the writer sends, and acknowledge it, for as long as the line lasts."""
+    """Apply the primary's segments and acknowledge them once synced, until the channel closes."""
     ballot, whole = seat.ballot, asyncio.Event()
 
     async def take() -> None:
@@ -154,7 +162,7 @@ async def follow(seat: Seat, line: Line) -> None:
             if isinstance(word, wire.Confirmed):
                 seat.confirm(Position(ballot, word.number))
             elif not isinstance(word, wire.Piece):
-                raise Malformed(f"{type(word).__name__} among segments")
+                raise Malformed(f"unexpected {type(word).__name__} message between segments")
             elif await _take(seat, word, ballot):
                 seat.confirm(Position(ballot, word.confirmed))
                 whole.set()
@@ -175,13 +183,13 @@ async def follow(seat: Seat, line: Line) -> None:
 
 
 async def fetch(seat: Seat, source: NodeId, position: Position) -> None:
-    """Make the seat equal to that one."""
+    """Make the local volume replica identical to the one on `source`, which must be at `position`."""
     async with seat.calling(source, wire.Fetching(seat.service, position)) as line:
         await _tell_what_is_here(seat, line)
         while True:
             piece = await line.hear(wire.Piece)
             if piece.end is not None and piece.end.number != position.number:
-                raise Malformed("another state than was asked for")
+                raise Malformed("the peer sent a different state than the requested one")
             if await _take(seat, piece, position.ballot):
                 return
 
@@ -199,7 +207,7 @@ async def _tell_what_is_here(seat: Seat, line: Line) -> None:
 
 
 async def _take(seat: Seat, piece: wire.Piece, ballot: PenBallot) -> bool:
-    """Whether a segment is whole with it."""
+    """Apply one chunk of a segment, and return whether it completed the segment."""
     store, end = seat.store, piece.end
 
     def taken(room_bytes: int) -> Version:
@@ -209,13 +217,13 @@ async def _take(seat: Seat, piece: wire.Piece, ballot: PenBallot) -> bool:
             if end is None:
                 return head
             if end.digest != store.open_version.tally.digest:
-                raise Malformed("a segment that does not lead to the state that it names")
+                raise Malformed("the segment does not produce the digest that it announces")
             if (
                 head.position.ballot == ballot
                 and end.number < head.position.number
                 and seat.role == "follows"
             ):
-                raise Malformed("a segment that leads back")
+                raise Malformed("the segment is older than the current state")
             return store.seal(Position(ballot, end.number))
 
     try:

@@ -1,7 +1,13 @@
-"""The node's side of the talk with one replica's follower (`environments/bridge/changes.py`): laying, logging batches, marks.
+"""The node's side of the session with a replica's capture sidecar (see `colla.capture.protocol`).
 
-Invariants: a program is followed only while the seat writes, and never again once the state has become one that it did not write;
-a batch gets the next number when it is whole, and none if it changed nothing; all that the follower says is hostile input.
+The node materializes the volume into the live directories, stores the change batches that the sidecar sends,
+and issues flush barriers for the output gate.
+
+Invariants:
+- Changes are accepted only while this node is primary, and never again once the volume has reached a state
+  that this replica did not write.
+- A batch gets the next segment number when it is complete. A batch that changes nothing gets none.
+- Everything that the sidecar sends is untrusted input.
 """
 
 from __future__ import annotations
@@ -29,17 +35,18 @@ log = logging.getLogger(__name__)
 
 AGAIN_FIRST_S, AGAIN_MAX_S = 0.02, 1.0
 CLOSED_S_MAX = 15
-"""How long an answer waits at a closed door: longer than it takes to vote a dead seat out."""
+"""How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
 LAST_BATCH_S = 10.0
-"""For what is still in the socket when the replica has ended."""
+"""How long to wait for data that is still in the socket after the replica has exited."""
 NOTICE_EVERY_S = 60.0
-SUPERSEDED = "another computer has written since"
+SUPERSEDED = "another node has written to the volume in the meantime"
 
 
 class Connection:
-    """Messages on a follower's socket. Raises `OSError`, `Malformed`.
+    """Sends and receives messages on a capture sidecar's Unix socket.
 
-    No stream of asyncio's: when a mark meets a follower that has just ended, those throw away its last batch.
+    Methods raise `OSError` or `MalformedMessageError`. This class avoids asyncio streams, which would discard
+    the sidecar's last batch if a barrier is sent just after the sidecar exits.
     """
 
     def __init__(self) -> None:
@@ -50,57 +57,63 @@ class Connection:
         self._loop = asyncio.get_running_loop()
 
     async def hear(self) -> changes.Message:
+        """Return the sidecar's next message. Raises `ConnectionResetError` if it has closed the socket."""
         while not self.heard:
-            await asyncio.sleep(0)  # Else one that never pauses would have the loop to itself.
+            await asyncio.sleep(0)  # Yield, so that a busy sidecar cannot starve the event loop.
             if not (data := await self._loop.sock_recv(self.socket, wire.PIECE_BYTES)):
-                raise ConnectionResetError("the follower has hung up")
+                raise ConnectionResetError("the capture sidecar closed the connection")
             self.heard.extend(self._frames.feed(data))
         return self.heard.popleft()
 
     async def say(self, frames: bytes) -> None:
+        """Send already encoded messages to the sidecar."""
         await self._loop.sock_sendall(self.socket, frames)
 
 
 class Following:
-    """Of one replica, from its launch until a while after its end."""
+    """Stores the file changes that one replica's capture sidecar reports, and gates the replica's responses.
+
+    It exists from the replica's launch until some time after its exit.
+    """
 
     def __init__(self, seat: Seat, where: Callable[[], Awaitable[str]]) -> None:
-        """`where` tells where its follower listens, or raises `CollaError`."""
+        """`get_socket_path` returns the path of the sidecar's socket or raises `CollaError`."""
         self.seat = seat
         self.condition: Condition | None = None
         self.over = False
-        """The replica has ended, and nothing more will come of it."""
+        """Whether the replica has exited and no more changes will arrive."""
         self._where, self._path = where, ""
         self._upheavals = seat.upheavals
         self._talk: asyncio.Task[None] | None = None
         self._connected = self._ending = self._ended = False
         self._wanted = self._asked = self._marked = self._refused = self._ready_mark = 0
-        """Numbers of marks."""
+        """Sequence numbers of flush barriers."""
         self._problem = ""
         self._rests_on = 0
-        """The segment with which the last mark was answered."""
+        """The newest segment at the time when the last barrier completed."""
         self._answered = seat.head.position.number
         self._noticed_s = float("-inf")
         self._broken_s: float | None = None
-        """Since when talks break off without having answered a mark that waits."""
+        """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
 
     @property
     def superseded(self) -> bool:
+        """Whether the volume has since changed to a state that this replica did not write."""
         return self._upheavals != self.seat.upheavals
 
     def resume(self) -> None:
-        """Follow, if the seat writes."""
+        """Connect to the sidecar, if this node is primary and no session is running."""
         if self.seat.role == "writes" and (self._talk is None or self._talk.done()):
             self._answered = self._answered or self.seat.head.position.number
             self._talk = self.seat.duties.spawn(self._keep_talking(self.seat.ballot))
 
     def ready(self) -> None:
-        """What the program has written until now, it wrote for nobody."""
+        """Mark the writes made so far as startup writes, which do not count as acknowledged to a client."""
         if not self._wanted:
             self._ready_mark = self._mark()
 
     async def end(self) -> None:
-        """The replica has ended. Returns when its last batch is synced, if there is one to be had."""
+        """Finish after the replica has exited: wait until its last batch, if one arrives, is synced."""
         seat, self._ending = self.seat, True
         await seat.until(lambda: not self._connected, LAST_BATCH_S)
         if self._talk is not None and self._talk.cancel():
@@ -113,14 +126,14 @@ class Following:
         self.over = True
         seat.stir()
 
-    # -- held bytes -----------------------------------------------------------------------------------------
+    # -- output gate ----------------------------------------------------------------------------------------
 
     def closed(self) -> str:
-        """Why nothing may reach or leave the program; empty if it may."""
+        """Return why no traffic may reach or leave the replica, or "" if the output gate is open."""
         return self.seat.door.why_closed(self.seat.around.boot_s()) or (SUPERSEDED if self.superseded else "")
 
     async def confirmed(self) -> None:
-        """See `Data.confirmed`."""
+        """Wait until the replica's writes so far are committed. See `VolumeManager.wait_replicated`."""
         seat, mark = self.seat, self._mark()
         await at_the_door(
             seat,
@@ -128,7 +141,7 @@ class Following:
             lambda: self._marked >= mark or self._ended or self._refused >= mark or self.over,
         )
         if self._marked < mark and not self._ended:
-            why = "its program ended before what it wrote was kept"
+            why = "the service exited before its writes were stored"
             raise CollaError("volume_unavailable", self._problem if self._refused >= mark else why)
         number = self._rests_on
         await at_the_door(seat, self._upheavals, lambda: seat.door.confirmed >= number and not self.closed())
@@ -137,7 +150,7 @@ class Following:
             seat.around.post(WriteAnswered(seat.service))
 
     def _mark(self) -> int:
-        """A mark that is yet to be sent: all who ask until then share it."""
+        """Return the number of the next flush barrier. All callers share it until it is sent."""
         if self._wanted <= max(self._asked, self._refused):
             self._wanted += 1
             self.seat.stir()
@@ -151,9 +164,9 @@ class Following:
                     await connection.say(encode(changes.Mark(self._asked)))
                 await self.seat.until(lambda: self._wanted > self._asked)
         except ConnectionError:
-            await asyncio.Future()  # What it said before it hung up is still to be read.
+            await asyncio.Future()  # Messages that the sidecar sent before closing must still be read.
 
-    # -- the talk -------------------------------------------------------------------------------------------
+    # -- the session ----------------------------------------------------------------------------------------
 
     async def _keep_talking(self, ballot: PenBallot) -> None:
         seat, pause_s = self.seat, AGAIN_FIRST_S
@@ -162,24 +175,27 @@ class Following:
                 async with seat.changing:
                     await self._connect(ballot)
             except (Malformed, PageDamaged) as error:
-                self._refused, self._problem = self._wanted, f"what it writes cannot be kept: {error}"
-                self._notice(f"What it writes cannot be kept: {error}")
+                self._refused, self._problem = self._wanted, f"the service's writes cannot be stored: {error}"
+                self._notice(f"The service's writes cannot be stored: {error}")
                 seat.stir()
             except BROKEN_OFF as error:
-                log.debug("data of %s: the follower: %r", short(seat.service), error)
+                log.debug("volume of %s: capture session failed: %r", short(seat.service), error)
                 seat.failed(error)
                 self._broke_off()
             await asyncio.sleep(pause_s)
             pause_s = min(1.5 * pause_s, AGAIN_MAX_S)
 
     def _broke_off(self) -> None:
-        """The door is open meanwhile, so nothing else would end the waiting for a follower that fails each time."""
+        """Fail pending barriers if sessions keep failing.
+
+        The gate stays open, so no other timeout applies.
+        """
         if self._wanted <= self._marked:
             return
         now_s, trouble = self.seat.around.boot_s(), self.condition.trouble if self.condition else ""
         self._broken_s = self._broken_s or now_s
         if now_s - self._broken_s >= CLOSED_S_MAX:
-            self._refused, self._problem = self._wanted, trouble or "what it writes cannot be followed"
+            self._refused, self._problem = self._wanted, trouble or "the service's writes cannot be captured"
             self.seat.stir()
 
     async def _connect(self, ballot: PenBallot) -> None:
@@ -191,7 +207,7 @@ class Following:
             await asyncio.get_running_loop().sock_connect(connection.socket, self._path)
             hello = await connection.hear()
             if not isinstance(hello, changes.Hello):
-                raise Malformed("no greeting")
+                raise Malformed("the sidecar did not start with a hello message")
             await seat.run(seat.store.discard)
             await seat.settle()
             unmended, listed = seat.unmended, set(damaged := seat.store.damaged)
@@ -200,7 +216,8 @@ class Following:
                 await self._say(connection, (await seat.inventory(seat.head, own=True)).messages())
             else:
                 await self._lay(connection, seat.head, ready=ready == seat.head)
-            # A page that no other seat has is still in the program's folders: the next comparison brings it.
+            # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
+            # with the store and restores it.
             damage = seat.until(lambda: seat.unmended != unmended and set(damaged) - listed)
             await until_one_ends(self._listen(connection, ballot), self._send_marks(connection), damage)
         finally:
@@ -247,15 +264,16 @@ class Following:
     def _log(
         self, batch: list[Change | changes.Cut], ballot: PenBallot, bytes_max: int, room_bytes: int
     ) -> Version:
-        """In the store's thread."""
+        """Write changes to the store and commit them at a consistency point. Runs on the store's thread."""
         store = self.seat.store
         head = store.cover.head
         if self.seat.ballot != ballot:
-            return head  # Fenced: the beginning of this batch may have been given back.
+            return head  # Fenced: the start of this batch may have been discarded.
         with store.together():
             store.write([one for one in batch if isinstance(one, Change)], room_bytes)
             tally = store.open_version.tally
-            # An honest follower stops at the limit; but within a batch a file may come before the one goes that it replaces.
+            # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
+            # that it replaces is deleted.
             allowed = max(bytes_max, head.tally.size_bytes) * (2 if isinstance(batch[-1], Change) else 1)
             if bytes_max and tally.size_bytes > allowed:
                 raise Malformed("it is more than `size` in [volume] allows")
@@ -283,7 +301,7 @@ class Following:
                     self._notice(trouble)
                 self.condition = message
             case _:
-                raise Malformed(f"{type(message).__name__} out of turn")
+                raise Malformed(f"unexpected {type(message).__name__} message")
         self.seat.stir()
 
     def _notice(self, text: str) -> None:
@@ -294,7 +312,12 @@ class Following:
 
 
 async def at_the_door(seat: Seat, upheavals: int, true: Callable[[], bool]) -> None:
-    """Wait until that holds. Raises `CollaError("volume_unavailable")` if the pen is lost first, or the door stays closed."""
+    """Wait until `predicate` is true, provided that this node remains the volume's primary.
+
+    Raises:
+        CollaError: `volume_unavailable` if the primary lease is lost, the volume is no longer at
+            `generation`, or the output gate stays closed for `GATE_CLOSED_S_MAX` seconds.
+    """
     why, closed_s = "", 0
 
     def decided() -> bool:

@@ -1,10 +1,13 @@
-"""One seat as the loop sees it: its newest state, what of it is synced and confirmed, whom it obeys, who waits for what.
+"""One volume replica as seen from the event loop: its role, its versions and the tasks that use them.
 
-The store has a thread, in which things happen in the order in which they were asked for; syncing has another, so that one sync covers
-all that came during the last, and sending waits for none.
+Store operations run in order on one thread. Syncing runs on a second thread, so that one fsync covers all
+writes made during the previous one (group commit) and replication does not wait for it.
 
-Invariants: all that changes the state for another computer or a program runs among `duties`, and `fence` ends these before anything
-else is done; a version is read only while it is `pinned`; a position is told only when it is `synced`.
+Invariants:
+- Everything that changes the volume on behalf of a peer or a replica runs in `fenceable_tasks`, and `fence`
+  cancels these before anything else happens.
+- A version is read only while it is `pinned`.
+- A position is reported only after it is `synced`.
 """
 
 from __future__ import annotations
@@ -45,23 +48,26 @@ log = logging.getLogger(__name__)
 
 FILE, RUINED = "seat.db", "damaged.db"
 RECENT_MAX, RECENT_S = 64, 20.0
-"""So many states stay for so long: a seat that has one of them is spared comparing, also by a successor."""
+"""How many recent versions are retained, and for how long.
+
+A peer at one of them needs no full comparison, even after a failover.
+"""
 BRANCHES_MAX = 256
 TIDY_EVERY_S = 1.0
 VERIFY_AFTER_S, VERIFY_EVERY_S = 30.0, 7 * 86400.0
 VERIFY_SHARE = 0.1
-"""Of the time, while all pages are read."""
+"""The fraction of time that a background scrub may spend reading."""
 MEND_S = 5.0
 WARN_AGAIN_BELOW = 0.7
 
 T = TypeVar("T")
 BROKEN_OFF = (OSError, Malformed, CollaError)
-"""All that ends a talk: the line and its time-outs, the other side, this disk."""
+"""The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
 
 
 @dataclass(frozen=True)
 class Surroundings:
-    """What seats need of their node."""
+    """The node's facilities and limits that volume replicas depend on."""
 
     node: NodeId
     post: Callable[[Event], None]
@@ -69,38 +75,43 @@ class Surroundings:
     tell: Callable[[Notice], None]
     boot_s: Callable[[], float]
     bytes_max: Callable[[ServiceId], int]
-    """What the service may keep; 0 if that is not known."""
+    """Returns the size limit of a service's volume in bytes, or 0 if it is unknown."""
     given_bytes: Callable[[], int]
-    """What all seats together may take of the disk."""
+    """Returns the disk space that all volume replicas on this node may use together."""
     upload: wire.Upload
 
 
 class Seat:
-    """See the module's docstring. What touches the disk raises `CollaError`."""
+    """This node's stored copy of one service's volume, with its role: fenced, standby or primary.
+
+    Methods that access the disk raise `CollaError`.
+    """
 
     def __init__(
         self, service: ServiceId, folder: Path, around: Surroundings, taken_bytes: Callable[[], int]
     ) -> None:
-        """`taken_bytes`: by all seats of this computer."""
+        """`total_used_bytes` returns the disk space that all volume replicas on this node use."""
         self.service, self.folder, self.around = service, folder, around
         self.role: Literal["fenced", "follows", "writes"] = "fenced"
         self.ballot = NO_PEN
         self.partners: tuple[NodeId, ...] = ()
-        """Those whom the core has named last. Nobody else gets a byte."""
+        """The nodes that the core last authorized. No other node receives any data."""
         self.door = Door()
         self.head = self.synced = self.warm = EMPTY
         self.branches: tuple[tuple[Branch, Version], ...] = ()
         self.upheavals = 0
-        """How often the state became one that no program here had written."""
+        """How many times the volume has changed to a state that no local replica wrote."""
         self.unmended = 0
-        """How often no other seat had a page that is damaged here."""
+        """How many times a corrupt page could not be fetched from any other node."""
         self.ready: Version | None = None
-        """What a standby has put into the live folders, until a follower is told so."""
+        """The version that the warm cache moved into the live directories, until a sidecar session
+        uses it.
+        """
         self.doubted = False
-        """Whether a segment did not fit: the fault may be here, and comparing finds it."""
+        """Whether a segment failed to apply. The fault may be local, and a full comparison would find it."""
         self.duties = Chores()
         self.changing = asyncio.Lock()
-        """Held by the one duty that may use the store's open version."""
+        """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
         self._taken_bytes = taken_bytes
         self._store: Store | None = None
@@ -114,7 +125,7 @@ class Seat:
     # -- waiting --------------------------------------------------------------------------------------------
 
     async def until(self, true: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Wait until that holds at some `stir`, if only for a moment; whether it did in time."""
+        """Wait until `predicate` is true now or at any `notify_waiters` call. Return False on timeout."""
         if true():
             return True
         future = asyncio.get_running_loop().create_future()
@@ -129,7 +140,7 @@ class Seat:
         return True
 
     def stir(self) -> None:
-        """Something has changed that somebody may wait for."""
+        """Wake the `wait_until` callers whose predicate is now true. Call this after every state change."""
         for future, true in self._waiting.items():
             if not future.done() and true():
                 future.set_result(None)
@@ -138,36 +149,38 @@ class Seat:
 
     @property
     def exists(self) -> bool:
+        """Whether the store file is open and not known to be corrupt."""
         return self._store is not None and not self._ruined
 
     @property
     def store(self) -> Store:
-        """To be used within `run`."""
+        """The open store, for use inside `run`. Raises `CollaError` (`no_data`) if there is none."""
         if self._store is None:
             raise CollaError(
-                "no_data", "This computer has no copy of these data.", "`colla volume inspect` shows who has."
+                "no_data", "This node has no replica of the volume.", "`colla volume inspect` shows who has."
             )
         return self._store
 
     @property
     def disk_bytes(self) -> int:
+        """The disk space that the store file uses."""
         return store.used_bytes if (store := self._store) else 0
 
     @property
     def room_bytes(self) -> int:
-        """How much its file may take."""
+        """The size that the store file may grow to, given this node's other volume replicas."""
         return self.around.given_bytes() - self._taken_bytes() + self.disk_bytes
 
     @property
     def contents(self) -> SeatContents:
-        """As the core is told."""
+        """The synced position, sizes and branches, as reported to the core."""
         told, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_TOLD_MAX:]), self.synced
         return SeatContents(
             synced.position, synced.tally.size_bytes, self.disk_bytes, synced.written_ms, told
         )
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Do that in the store's thread; and again, if it met a damaged page that another seat has."""
+        """Run `work` on the store's thread. If it hits a corrupt page, repair that from a peer and retry."""
         mended = None
         while True:
             try:
@@ -194,7 +207,10 @@ class Seat:
             return await asyncio.get_running_loop().run_in_executor(thread, work)
 
     async def open(self, *, make: bool) -> None:
-        """Read what the disk has, unless that was done. A ruined file is put aside, and the core told."""
+        """Open the store file if it is not open yet, creating it only if `create` is set.
+
+        A corrupt file is moved aside and reported to the core.
+        """
 
         def opened() -> None:
             if self._ruined:
@@ -224,7 +240,7 @@ class Seat:
         self._recent.clear()
 
     async def close(self) -> None:
-        """Let go of the file."""
+        """Stop background maintenance and close the store file."""
 
         def closed() -> None:
             store, self._store = self._store, None
@@ -236,28 +252,28 @@ class Seat:
         await self.run(closed)
         self._begin_at(EMPTY, ())
 
-    # -- the fence ------------------------------------------------------------------------------------------
+    # -- fencing --------------------------------------------------------------------------------------------
 
     def fence(self) -> None:
-        """From this moment on nothing is taken, given or acknowledged."""
+        """Immediately stop accepting, sending and acknowledging data until the core assigns a new role."""
         self.role, self.ballot, self.partners = "fenced", NO_PEN, ()
         self.duties.cancel()
         self.stir()
 
     async def settle(self) -> None:
-        """Learn what the store's thread still did for somebody who was cancelled, and sync it."""
+        """Pick up any version that the store's thread committed for a canceled task, and sync it to disk."""
         if self.exists:
             self.advance(await self.run(lambda: self.store.cover.head))
             await self.sync()
 
     def failed(self, error: Exception) -> None:
-        """A talk has ended with this. If the disk is the reason, the seat fences itself and gives back what it had begun."""
+        """Handle the error that ended a session. On a disk failure, fence and discard uncommitted changes."""
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
             if self.role != "fenced":
                 self.around.post(SeatBroke(self.service, str(error)))
             self.fence()
             if self.exists:
-                # At once, so that it stands before whatever the seat is asked next.
+                # Submit this now, so that it runs before any later store operation.
                 self._thread.submit(self._give_back, self.store)
 
     def _give_back(self, store: Store) -> None:
@@ -265,12 +281,12 @@ class Seat:
             with failures(self.folder):
                 store.discard()
         except CollaError as error:
-            log.warning("data of %s: what was begun stays on the disk: %s", short(self.service), error)
+            log.warning("volume of %s: cannot discard uncommitted changes: %s", short(self.service), error)
 
-    # -- states ---------------------------------------------------------------------------------------------
+    # -- versions -------------------------------------------------------------------------------------------
 
     def advance(self, head: Version) -> None:
-        """The store has sealed this."""
+        """Record `head`, which the store has just committed, as the newest version."""
         if head != self.head:
             ballot = self.head.position.ballot
             written_here = ballot == head.position.ballot and ballot.node == self.around.node
@@ -281,7 +297,7 @@ class Seat:
             self.stir()
 
     async def sync(self) -> None:
-        """Make the newest state durable."""
+        """Make the newest version durable on disk."""
         head = self.head
         if head != self.synced:
             await self._within(self._sync_thread, self.store.sync)
@@ -296,7 +312,7 @@ class Seat:
         yield self.warm
 
     def confirm(self, position: Position) -> None:
-        """The warm copy is the newest state up to there."""
+        """Advance `committed` to the newest retained version at or before `position` in the same ballot."""
         for version in self._at_hand():
             if version.position.ballot == position.ballot and version.position.number <= position.number:
                 self.warm = version if version.number >= self.warm.number else self.warm
@@ -304,12 +320,12 @@ class Seat:
         self.stir()
 
     def having(self, digest: bytes, *pinned: Version) -> Version | None:
-        """A state with these contents."""
+        """Return a retained or `pinned` version whose contents have this digest, or None."""
         return next((one for one in (EMPTY, *self._at_hand(), *pinned) if one.tally.digest == digest), None)
 
     @contextlib.contextmanager
     def pinned(self, version: Version) -> Iterator[Version]:
-        """Meanwhile that state, which is at hand now, stays."""
+        """Protect a currently retained version from garbage collection for the duration of the context."""
         self.pins[version.number] += 1
         try:
             yield version
@@ -317,7 +333,7 @@ class Seat:
             self.pins[version.number] -= 1
 
     async def inventory(self, version: Version, *, own: bool, store: Store | None = None) -> Inventory:
-        """See `Store.listing`."""
+        """List the entries and block hashes of `version`. See `VolumeStore.fill_inventory`."""
         inventory = Inventory()
         listing = (store or self.store).listing(version, inventory, own=own)
         while await self.run(lambda: next(listing, False)):
@@ -327,7 +343,7 @@ class Seat:
     async def read(
         self, version: Version, plan: Iterator[Planned], store: Store | None = None
     ) -> AsyncIterator[list[Change]]:
-        """What is planned, in portions."""
+        """Yield the changes in `plan` in batches, with their page data read from `version`."""
         portions, source = wire.Portions(plan), store or self.store
         while not portions.over:
             yield await self.run(lambda: source.filled(version.number, portions.due()))
@@ -336,7 +352,17 @@ class Seat:
     # -- branches -------------------------------------------------------------------------------------------
 
     async def put_aside(self, why: str, answers: int = 0, until_ms: int = 0) -> str:
-        """Keep the newest state as a branch, unless it is one; its name, which is the same on every seat that has it."""
+        """Preserve the newest version as a branch, unless it already is one, and return the branch's name.
+
+        The name is the same on every node that has this state.
+
+        Args:
+            acknowledged_writes: How many writes in the branch were acknowledged to clients.
+            until_ms: The Unix time in milliseconds at which the branch expires, or 0 for never.
+
+        Raises:
+            CollaError: `too_many` if there are `BRANCHES_MAX` branches and none of them has an expiry.
+        """
         async with self._naming:
             with self.pinned(self.head) as head:
                 for branch, _ in self.branches:
@@ -346,9 +372,9 @@ class Seat:
                 if len(kept) >= BRANCHES_MAX:
                     passing = next((one for one in kept if one[0].until_ms), None)
                     if passing is None:
-                        hint = "Drop some: `colla volume inspect` lists them."
+                        hint = "List them with `colla snapshot ls` and delete some with `colla snapshot rm`."
                         raise CollaError(
-                            "too_many", f"This computer keeps {len(kept)} branches already.", hint
+                            "too_many", f"This node already stores {len(kept)} branches of the volume, which is the limit.", hint
                         )
                     kept.remove(passing)
                 name = (
@@ -360,6 +386,7 @@ class Seat:
                 return name
 
     async def drop_branches(self, which: Callable[[Branch], bool]) -> None:
+        """Delete the branches for which `predicate` is true."""
         async with self._naming:
             kept = tuple(one for one in self.branches if not which(one[0]))
             if kept != self.branches:
@@ -371,7 +398,7 @@ class Seat:
         await self._within(self._sync_thread, self.store.sync)
         self.around.post(SeatChanged(self.service, self.contents))
 
-    # -- upkeep ---------------------------------------------------------------------------------------------
+    # -- maintenance ----------------------------------------------------------------------------------------
 
     async def _keep_syncing(self) -> None:
         try:
@@ -379,7 +406,8 @@ class Seat:
                 await self.until(lambda: self.head != self.synced)
                 await self.sync()
         except CollaError as error:
-            # A second sync would succeed, and prove nothing: the file is opened anew before it is believed again.
+            # A retried fsync would succeed without proving anything, so the file must be reopened before it
+            # is trusted again.
             self.failed(error)
             self._upkeep.cancel()
 
@@ -394,7 +422,7 @@ class Seat:
                     collected = self._wanted()
                     await self.collect()
             except CollaError as error:
-                log.warning("data of %s: tidying: %s", short(self.service), error)
+                log.warning("volume of %s: maintenance failed: %s", short(self.service), error)
             if told != self.contents:
                 told = self.contents
                 self.around.post(SeatChanged(self.service, told))
@@ -404,19 +432,23 @@ class Seat:
     def _wanted(self) -> set[int]:
         self.pins = +self.pins
         return {
-            *(number for number in self.pins if number <= self.head.number),  # Others are of a former file.
+            # Higher ones belong to an earlier file.
+            *(number for number in self.pins if number <= self.head.number),
             *(one.number for one in self._at_hand()),
             *(one.number for _, one in self.branches),
         }
 
     async def collect(self) -> None:
-        """Give back the room of states that nobody wants."""
+        """Free the disk space of versions that are no longer in use."""
         wanted = self._wanted()
         while await self.run(lambda: self.store.collect(wanted)):
             pass
 
     async def write(self, work: Callable[[int], T]) -> T:
-        """`run` what needs room, and is told how much there is. States that only spare comparing give way to it."""
+        """Run `work(capacity_bytes)` on the store's thread.
+
+        If the disk is full, free recent versions and retry once.
+        """
         room_bytes = self.room_bytes
         try:
             return await self.run(lambda: work(room_bytes))
@@ -442,11 +474,11 @@ class Seat:
                 await self.verify()
                 pause_s = VERIFY_EVERY_S
             except CollaError as error:
-                log.warning("data of %s: %s", short(self.service), error)
+                log.warning("volume of %s: scrubbing failed: %s", short(self.service), error)
                 pause_s = 10 * VERIFY_AFTER_S
 
     async def verify(self) -> None:
-        """Read all of the newest state, at leisure: what is damaged is mended by that."""
+        """Scrub the newest version: read all of it at a low rate, which repairs any corrupt pages."""
         with self.pinned(self.head) as head:
             await self.inventory(head, own=False)
             began_s = time.monotonic()
@@ -456,7 +488,7 @@ class Seat:
 
     @contextlib.asynccontextmanager
     async def calling(self, node: NodeId, opening: wire.Word) -> AsyncIterator[wire.Line]:
-        """A line to that computer's seat."""
+        """Open a replication channel to `node`, send `request` and yield the channel."""
         async with contextlib.aclosing(
             wire.Line(await self.around.open_stream(node), self.around.upload)
         ) as line:
@@ -472,18 +504,20 @@ class Seat:
                 ):
                     found = await line.hear(wire.Page)
             except (OSError, Malformed) as error:
-                log.info("data of %s: %s gives no page: %r", short(self.service), short(node), error)
+                log.info("volume of %s: cannot fetch a page from %s: %r", short(self.service), short(node), error)
                 continue
             if await self.run(partial(self.store.mend, page, found.data)):
                 log.warning(
-                    "data of %s: a damaged page was fetched from %s", short(self.service), short(node)
+                    "volume of %s: repaired a corrupt page with a copy from %s", short(self.service), short(node)
                 )
                 return True
         return False
 
 
 async def until_one_ends(*works: Awaitable[object]) -> None:
-    """Run all; the first that ends ends the others, and what it raises is raised."""
+    """Run the awaitables concurrently until one finishes, cancel the rest, and raise its exception,
+    if any.
+    """
     running = [asyncio.ensure_future(work) for work in works]
     try:
         done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)

@@ -1,8 +1,11 @@
-"""Large data as plain files beside a seat that follows, so that a successor's follower only has to rename them.
+"""A plain-file copy of a large volume on a standby, so that after a failover the sidecar only renames files.
 
-They lie flat in one folder, under hashes of their paths, for nobody but this computer's owner; no program has ever seen them. They are
-a cache: made only where there is room to spare, given up when that is needed, never synced, and believed only from memory, so that
-they are compared by hash after each start of the node, and once a week.
+The files are stored flat in one directory, named by the hashes of their paths. Only the node's owner can read
+them, and no workload has ever had access to them.
+
+They are only a cache: they are created when there is spare disk space, deleted when that space is needed, and
+never synced. What they contain is tracked only in memory, so they are verified by hash after every node
+restart, and once a week.
 """
 
 from __future__ import annotations
@@ -37,14 +40,17 @@ log = logging.getLogger(__name__)
 
 LIVE, STANDBY = "live", "standby"
 BYTES_MIN = 32 << 20
-"""Less is laid in a moment."""
+"""Smaller volumes are not cached, because they materialize quickly anyway."""
 SPARE_BYTES = 256 << 20
-"""Of what is given, and of the disk, so much stays free beside it; twice that when it is begun."""
+"""The space that must stay free, both on the disk and in the node's contribution.
+
+Creating a cache requires twice as much.
+"""
 EVERY_S, AFTER_FAILURE_S = 5.0, 600.0
 
 
 class Standby:
-    """Of one seat."""
+    """Keeps a plain-file copy of one standby's volume up to date, to speed up failover."""
 
     def __init__(
         self,
@@ -53,20 +59,28 @@ class Standby:
         idle: Callable[[], bool],
         throw_away: Callable[[Path], None],
     ) -> None:
-        """`free_bytes`: of what is given, beside all seats and standbys. `idle`: whether no program of the service runs here."""
+        """Create the cache. Nothing is written until `run` is called.
+
+        Args:
+            free_bytes: Returns the contributed disk space that no volume replica or warm cache uses.
+            is_idle: Returns whether no replica of the service is running on this node.
+        """
         self._seat, self._free_bytes, self._idle, self._throw_away = seat, free_bytes, idle, throw_away
         self._root = seat.folder / STANDBY
         self._folder = self._root / READY.decode()
         self._has: tuple[Store, Version] | None = None
-        """Pinned."""
+        """The store and version that the files match. The version is pinned."""
         self._compared_s = 0.0
         self._touched_ns = 0
-        """When a name in the folder was last changed from here: somebody who needs room may delete what looks like a cache."""
+        """The directory's mtime after our last change.
+
+        It reveals whether someone has deleted files to free space.
+        """
         self._turn = asyncio.Lock()
         self.size_bytes = 0
 
     async def run(self) -> None:
-        """For ever."""
+        """Create, update or discard the cache every few seconds, until canceled."""
         while True:
             await asyncio.sleep(EVERY_S)
             try:
@@ -74,7 +88,7 @@ class Standby:
                     await self._tend()
             except (OSError, CollaError) as error:
                 log.warning(
-                    "data of %s: no files are ready for a quick start: %s", short(self._seat.service), error
+                    "volume of %s: cannot update the warm cache: %s", short(self._seat.service), error
                 )
                 await asyncio.sleep(AFTER_FAILURE_S)
 
@@ -102,7 +116,10 @@ class Standby:
         self._throw_away(self._root)
 
     async def hand_over(self) -> Version | None:
-        """Make them the live folders, if there are any; the state that lies ready there."""
+        """Update the cache and rename it to the live directory.
+
+        Return its version, or None if it is unusable.
+        """
         async with self._turn:
             if self._has is None or not self._idle():
                 return None
@@ -111,7 +128,7 @@ class Standby:
                 self._throw_away(self._seat.folder / LIVE)
                 self._root.rename(self._seat.folder / LIVE)
             except (OSError, CollaError) as error:
-                log.warning("data of %s are laid the slow way: %s", short(self._seat.service), error)
+                log.warning("volume of %s: the warm cache is unusable, so the volume is materialized in full: %s", short(self._seat.service), error)
                 return None
             self._give_up()
             return version

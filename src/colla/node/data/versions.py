@@ -1,12 +1,19 @@
-"""What one seat has on its disk: states of a tree, which share the pages in which they agree. Blocking; for one thread, but `sync`.
+"""The on-disk store of one volume replica: a multi-version (MVCC) file tree in a SQLite database.
 
-Nothing is overwritten. Each entry and each page is a row that was *born* in one version and perhaps *died* in a later one, so a
-state is a number: the log is the newest versions, the warm copy the confirmed one, a branch one that was given a name. Changes go
-into the *open* version, of any size, which is nothing until one small write `seal`s it. Rows that no wanted version sees are
-collected. Names, links, modes and owners are values in an SQLite file of our own making, and never reach this computer's file system.
+Nothing is overwritten. Each entry and each page is a row with the version that created it (`born`) and
+possibly the version that replaced it (`died`), so versions share unchanged pages and a state is identified by
+a number. The replication log is the newest versions, and a branch is a named version. Changes of any size
+accumulate in the *open* version, which stays invisible until one small write commits it. Rows that no
+retained version can see are garbage collected. File names, links, modes and owners are only database values
+and never reach the host's file system.
 
-Invariants: every sealed version is a tree (parents are folders, pages lie within files); pages of zeros have no row; a page is checked
-against its hash whenever it is read, and all rows against the state's digest whenever they are listed.
+All methods block and must be called from one thread, except `sync`.
+
+Invariants:
+- Every committed version is a valid tree: parents are directories, and pages lie within their files.
+- All-zero pages have no row.
+- Every read verifies a page against its hash, and every listing verifies the rows against the version's
+  digest.
 """
 
 from __future__ import annotations
@@ -51,18 +58,18 @@ from colla.node.durable_files import disk_errors, sync_folder
 STORE_VERSION = 1
 """The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 ROWS_AT_ONCE = 2048
-"""What takes long is done in portions, between which writes have their turn."""
+"""Long operations work in batches of this many rows, so that writes can run in between."""
 SORTED_MAX = 16384
-"""More changed rows than these are found by going through all."""
+"""If more rows than this have changed, they are found by a full scan instead of being sorted in memory."""
 DAMAGED_MAX = 4096
 RESERVE_BYTES = 32 << 20
-"""Left free on the disk, so that the node can still write down what it promises."""
+"""Disk space that is left free so that the node can still persist its promises."""
 SLACK_PAGES = 1024
-"""Free pages that the file keeps for what comes."""
+"""How many free pages the file retains for future writes."""
 BLOCK_PAGES = BLOCK_BYTES // PAGE_BYTES
 DIGEST_BYTES = 16
 ENTRY = -1
-"""The number of the "page" whose value is the entry; that of real ones is their hash."""
+"""The page number of the row that holds a file's metadata. The value of a real page's row is its hash."""
 ZEROS = page_hash(b"")
 
 _OPENING = """
@@ -85,7 +92,10 @@ _SEEN = "born <= ?1 AND (died IS NULL OR died > ?1)"
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
-    """Sums over a state. `digest` is that of the hashes of its rows: equal for equal contents, however they came about."""
+    """The size, entry count and digest of one version of a volume.
+
+    `digest` is the sum of the row hashes, so equal contents have equal digests regardless of their history.
+    """
 
     digest: bytes = bytes(DIGEST_BYTES)
     size_bytes: int = 0
@@ -94,7 +104,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True):
-    """One state. Its `number` means something on this disk only; 0 is the empty tree."""
+    """One state of a volume in the local store. `number` is local to this store, and 0 is the empty tree."""
 
     number: int = 0
     position: Position = NOWHERE
@@ -106,7 +116,9 @@ EMPTY = Version()
 
 
 class Cover(msgspec.Struct, frozen=True, array_like=True):
-    """What the rows mean: the newest state, the sums of the open version if it has any rows, the branches."""
+    """The store's root record: the newest version, the totals of uncommitted changes if any, and the
+    branches.
+    """
 
     head: Version = EMPTY
     begun: Tally | None = None
@@ -114,7 +126,10 @@ class Cover(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """Stands for `Pages` that are not read yet. `like` names a file of the former state that is similar at this place."""
+    """A range of a file's pages whose data has not been read yet.
+
+    `delta_base` names a file in the base version that probably has similar data at the same offset.
+    """
 
     path: bytes
     first: int
@@ -124,35 +139,38 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 Planned = Entry | Gone | Span
 PageName = tuple[bytes, int, bytes]
-"""Path, number and hash."""
+"""A page's file path, page number and hash."""
 
 
 class PageDamaged(CollaError):
-    """A page is not what was written."""
+    """A stored page of a volume does not match its hash."""
 
     def __init__(self, page: PageName) -> None:
         super().__init__(
             "volume_corrupt",
-            f"A page of {page[0].decode(errors='replace')[-200:]!r} is damaged on this disk, and no other copy that is here has it.",
-            "Start the other computers that keep the data, or go back with `colla snapshot restore`.",
+            f"A page of {page[0].decode(errors='replace')[-200:]!r} is corrupt on this disk, and no online volume replica has an intact copy.",
+            "Start the other nodes that store the volume, or restore a snapshot with `colla snapshot restore`.",
         )
         self.page = page
 
 
 class Ruined(CollaError):
-    """The file does not say any more what belongs to a state."""
+    """The structure of a volume's store file is corrupt, so its versions can no longer be read."""
 
     def __init__(self, why: object) -> None:
         super().__init__(
-            "volume_corrupt", f"This computer's copy of the data is damaged ({why}).", "Check its disk."
+            "volume_corrupt", f"The volume replica on this node is corrupt ({why}).", "Check this node's disk."
         )
 
 
 class Store:
-    """One file. Methods raise what SQLite and the system raise: call them within `failures`."""
+    """The SQLite file that holds all versions of one volume replica.
+
+    Methods raise raw SQLite and OS errors, so call them inside `translate_store_errors`.
+    """
 
     def __init__(self, path: Path) -> None:
-        """Opens or makes it; all that it has is synced then."""
+        """Open or create the file at `path` and sync its contents to disk."""
         self.path = path
         self.damaged: dict[PageName, None] = {}
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -164,7 +182,7 @@ class Store:
                 self._db.executescript(_SCHEMA)
             row = self._db.execute("SELECT CAST(value AS BLOB), hash FROM cover").fetchone()
             if row and hashlib.sha256(row[0] or b"").digest() != row[1]:
-                raise Ruined("its position cannot be read")
+                raise Ruined("its metadata does not match its checksum")
             self.cover = msgspec.msgpack.decode(row[0], type=Cover) if row else Cover()
             self._log = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)
             stack.callback(os.close, self._log)
@@ -174,19 +192,22 @@ class Store:
             self.used_bytes = self._used_bytes()
             self._closing = stack.pop_all()
         self._collected: dict[int, int] = {}
-        """From a wanted version, up to which one nothing is left to collect."""
+        """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
 
     def close(self) -> None:
+        """Close the database file."""
         self._closing.close()
 
     def sync(self) -> None:
-        """Wait until all that was written is on the disk: what `synchronous = FULL` does, but from any thread, while writing goes on."""
+        """Flush all writes to disk, like `synchronous = FULL`, but from any thread and without blocking
+        writers.
+        """
         getattr(os, "fdatasync", os.fsync)(self._log)
 
     @property
     def open_version(self) -> Version:
-        """The newest state with the changes that are not sealed."""
+        """The newest version plus the uncommitted changes."""
         return Version(self.cover.head.number + 1, NOWHERE, self.cover.begun or self.cover.head.tally)
 
     def _one(self, query: str, *values: object) -> Any:
@@ -200,7 +221,7 @@ class Store:
 
     @contextlib.contextmanager
     def together(self) -> Iterator[None]:
-        """All that is written within happens, or nothing of it."""
+        """Make all writes inside the context atomic. A nested call joins the outer transaction."""
         if self._db.in_transaction:
             yield
             return
@@ -221,7 +242,13 @@ class Store:
         self.used_bytes = self._used_bytes()
 
     def write(self, changes: Iterable[Change], room_bytes: int) -> None:
-        """Add to the open version. Raises `Malformed` for what does not fit the tree, `disk_full` if the file outgrows `room_bytes`."""
+        """Apply `changes` to the open, uncommitted version.
+
+        Raises:
+            MalformedMessageError: A change does not fit the tree, for example because its parent directory is
+                missing.
+            CollaError: `disk_full` if the file would outgrow `capacity_bytes` or the disk is nearly full.
+        """
         tally, rows = self.open_version.tally, self._db.total_changes
         self._sum = int.from_bytes(tally.digest)
         self._size, self._entries, self._listed = tally.size_bytes, tally.entries, tally.listed_bytes
@@ -237,7 +264,7 @@ class Store:
                 else:
                     self._write_pages(change)
             if self._entries > ENTRIES_MAX or self._listed > LISTED_BYTES_MAX:
-                raise Malformed("more files than can be kept")
+                raise Malformed("the volume has too many files")
             if adds and self._used_bytes() > self.used_bytes:
                 self._check_room(room_bytes)
             if self._db.total_changes != rows:
@@ -246,13 +273,13 @@ class Store:
 
     def _check_room(self, room_bytes: int) -> None:
         if self._used_bytes() > room_bytes:
-            hint = "Its owner can give more with `colla node contribute --disk`."
-            raise CollaError("disk_full", "The disk that this computer gives is full.", hint)
+            hint = "The node's owner can raise the limit with `colla node contribute --disk`."
+            raise CollaError("disk_full", "The disk space that this node contributes is used up.", hint)
         if shutil.disk_usage(self.path).free < RESERVE_BYTES:
             raise full_disk()
 
     def seal(self, position: Position) -> Version:
-        """The open version is the newest state, and is called `position`."""
+        """Make the open version the newest version, label it with `position` and return it."""
         head = replace(self.cover.head, position=position)
         if self.cover.begun is not None:
             head = Version(head.number + 1, position, self.cover.begun, int(time.time() * 1000))
@@ -261,7 +288,7 @@ class Store:
         return head
 
     def discard(self) -> None:
-        """Forget what is not sealed."""
+        """Discard all uncommitted changes."""
         if self.cover.begun is not None:
             with self.together():
                 self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
@@ -269,7 +296,7 @@ class Store:
                 self.cover = replace(self.cover, begun=None)
 
     def clear(self) -> Version:
-        """The newest state is that of a seat that has nothing. Branches stay."""
+        """Make an empty tree the newest version and return it. Branches are preserved."""
         with self.together():
             self.discard()
             self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
@@ -277,7 +304,7 @@ class Store:
         return self.cover.head
 
     def name_branches(self, branches: Iterable[tuple[Branch, Version]]) -> None:
-        """These are the branches now."""
+        """Replace the stored list of branches."""
         with self.together():
             self.cover = replace(self.cover, branches=tuple(branches))
 
@@ -289,7 +316,7 @@ class Store:
         if old is None:
             above = path.rpartition(b"/")[0]
             if above and ((parent := self.entry(version, above)) is None or parent.kind != FOLDER):
-                raise Malformed("an entry that is in no folder")
+                raise Malformed("an entry has no parent directory")
         elif old.kind != entry.kind:
             self._remove(path)
         elif entry.size < old.size:
@@ -309,7 +336,7 @@ class Store:
             or end > entry.size
             or (end % PAGE_BYTES and end != entry.size)
         ):
-            raise Malformed("pages that are not those of a file")
+            raise Malformed("the pages do not lie within a file")
         for page, at in enumerate(range(0, len(pages.data), PAGE_BYTES), pages.first):
             self._write_page(pages.path, page, pages.data[at : at + PAGE_BYTES])
 
@@ -355,8 +382,10 @@ class Store:
             self._listed += sign * (len(path) + len(entry.target) + blocks_in(entry.size) * HASH_BYTES)
 
     def collect(self, wanted: Collection[int]) -> bool:
-        """Delete a portion of what only versions see that are older than the last of `wanted`, and neither wanted nor branches.
-        Returns whether there is more to do."""
+        """Delete one batch of rows that only unused versions can see, and return whether more work remains.
+
+        Versions in `wanted`, branches, and versions newer than all of `wanted` are preserved.
+        """
         kept = sorted({0, *wanted, *(version.number for _, version in self.cover.branches)})
         self._collected = {low: self._collected.get(low, low + 1) for low in kept}
         for low, high in pairwise(kept):
@@ -385,12 +414,18 @@ class Store:
         return (row[0], row[2]) if row and (row[1] is None or row[1] > version) else (0, None)
 
     def entry(self, version: int, path: bytes) -> Entry | None:
-        """What is there."""
+        """Return the metadata of the file, directory or link at `path` in `version`, or None if there is
+        none.
+        """
         value = self._row(version, path, ENTRY)[1]
         return None if value is None else _entry(path, value)
 
     def read(self, version: int, path: bytes, first: int, size_bytes: int) -> bytes:
-        """So many bytes from that page on; zeros where there are none. Raises `PageDamaged`."""
+        """Read `size_bytes` of a file, starting at page number `first`. Holes read as zeros.
+
+        Raises:
+            CorruptPageError: A page does not match its hash.
+        """
         pages = [b""] * -(-size_bytes // PAGE_BYTES)
         for page, value, data in self._db.execute(
             "SELECT page, value, CAST(data AS BLOB) FROM items LEFT JOIN contents ON id = content "
@@ -405,7 +440,10 @@ class Store:
         return b"".join([data.ljust(PAGE_BYTES, b"\0") for data in pages])[:size_bytes]
 
     def filled(self, version: int, plan: Iterable[Planned]) -> list[Change]:
-        """The changes that were planned. Raises `PageDamaged`."""
+        """Return the changes in `plan`, replacing each `PageSpan` with its data.
+
+        Raises `CorruptPageError`.
+        """
         return [
             Pages(one.path, one.first, self.read(version, one.path, one.first, one.size_bytes))
             if isinstance(one, Span)
@@ -414,12 +452,12 @@ class Store:
         ]
 
     def page(self, name: PageName) -> bytes:
-        """That page of whichever version, unchecked; empty if none has it."""
+        """Return the page's unverified data from any version that has it, or empty bytes if none does."""
         query = "SELECT CAST(data AS BLOB) FROM items JOIN contents ON id = content WHERE path = ? AND page = ? AND value = ?"
         return self._one(query, *name) or b""
 
     def mend(self, name: PageName, data: bytes) -> bool:
-        """Put `data` in the place of a damaged page, if they are what it was."""
+        """Overwrite a corrupt page with `data` if that matches the page's hash, and return whether it did."""
         if page_hash(data) != name[2]:
             return False
         query = "REPLACE INTO contents SELECT content, ? FROM items WHERE path = ? AND page = ? AND value = ?"
@@ -428,18 +466,26 @@ class Store:
         return True
 
     def _rows(self, which: str, one: int, other: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
-        """In their order; no query stays open meanwhile."""
+        """Yield the matching rows in key order, without keeping a query open between batches."""
         after = (b"", ENTRY)
         query = f"SELECT path, page, value FROM items WHERE (path, page) > (?3, ?4) AND ({which}) ORDER BY path, page LIMIT ?5"
         while rows := self._db.execute(query, (one, other, *after, ROWS_AT_ONCE)).fetchall():
             for path, page, value in rows:
                 if (type(path), type(page), type(value)) != (bytes, int, bytes) or (path, page) < after:
-                    raise Ruined("its rows are in disorder")
+                    raise Ruined("its rows are out of order or have invalid types")
                 after = (path, page)
                 yield path, page, value
 
     def listing(self, version: Version, into: Inventory, *, own: bool) -> Iterator[bool]:
-        """Make the inventory, a portion at each turn. In that of what this seat has (`own`), damaged blocks equal no others."""
+        """Add the entries and block hashes of `version` to `into`, yielding after each batch of rows.
+
+        Args:
+            invalidate_corrupt: Give blocks with known corrupt pages a hash that matches nothing, so that a
+                comparison transfers them again.
+
+        Raises:
+            CorruptStoreError: The rows do not match the version's digest.
+        """
         total = count = 0
         for path, rows in groupby(self._rows(f"+{_SEEN}", version.number), lambda row: row[0]):
             pages, hashes = 0, bytearray()
@@ -449,7 +495,7 @@ class Store:
                 if block == ENTRY:
                     entry = into.entries[path] = _entry(path, values.get(ENTRY, b""))
                     if not 0 <= entry.size <= version.tally.size_bytes:
-                        raise Ruined("a file is larger than all")
+                        raise Ruined("a file is larger than the whole volume")
                     pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(_hashes_of_zeros(entry.size))
                 else:
                     if own and self.damaged:
@@ -464,10 +510,13 @@ class Store:
             if hashes:
                 into.hashes[path] = bytes(hashes)
         if _digest(total) != version.tally.digest:
-            raise Ruined("its rows are not those that were written")
+            raise Ruined("its rows do not match their digest")
 
     def plan(self, base: int, version: int) -> Iterator[Planned]:
-        """What makes the older `base` into `version`. Each page comes once, however often it was written in between."""
+        """Yield the changes that turn the older version `base` into `version`.
+
+        Each page appears at most once.
+        """
         for path, keys in groupby(self._touched(base, version), lambda key: key[0]):
             old, entry = self.entry(base, path), self.entry(version, path)
             if entry is None:
@@ -493,7 +542,7 @@ class Store:
             f"SELECT path, page FROM items INDEXED BY deaths WHERE {went} LIMIT ?3".format(""),
             (version, base, SORTED_MAX),
         ).fetchall()
-        # A plus keeps SQLite from an index, after which it would have to sort.
+        # The unary plus stops SQLite from using an index that would require sorting afterward.
         return (
             sorted(keys)
             if len(keys) < SORTED_MAX
@@ -501,7 +550,9 @@ class Store:
         )
 
     def _alike(self, base: int, version: int, entry: Entry) -> bytes:
-        """A file that began as this new one does: it was renamed or copied, most likely."""
+        """Return a file in `base` with the same first page as `entry`, which is likely its source in a rename
+        or copy.
+        """
         if not base or not entry.size:
             return b""
         query = (
@@ -511,7 +562,10 @@ class Store:
 
 
 def compared(had: Inventory, wanted: Inventory) -> Iterator[Planned]:
-    """What makes the one tree into the other. Holes of files stay holes."""
+    """Yield the changes that turn the tree `existing` into the tree `wanted`.
+
+    Holes in files are preserved.
+    """
     for path in sorted(had.entries.keys() - wanted.entries.keys(), reverse=True):
         yield Gone(path)
     for path, entry in wanted.entries.items():
@@ -527,7 +581,10 @@ def compared(had: Inventory, wanted: Inventory) -> Iterator[Planned]:
 
 @contextlib.contextmanager
 def failures(path: Path) -> Iterator[None]:
-    """Turns what SQLite and the system say into `CollaError`: `Ruined`, `disk_full`, `unreadable`, `disk_failed`."""
+    """Convert SQLite and OS errors inside the context into `CollaError`.
+
+    The result is a `CorruptStoreError` or has the code `disk_full`, `unreadable` or `disk_failed`.
+    """
     try:
         with disk_errors(path):
             yield
@@ -538,7 +595,7 @@ def failures(path: Path) -> Iterator[None]:
         if code == sqlite3.SQLITE_FULL:
             raise full_disk() from error
         raise CollaError(
-            "disk_failed", f"This computer's disk fails ({error}).", "Check it and its room."
+            "disk_failed", f"A disk operation failed on this node ({error}).", "Check the disk's health and free space."
         ) from error
 
 
@@ -549,7 +606,7 @@ def _entry(path: bytes, value: bytes) -> Entry:
     try:
         return Entry(path, *_FIELDS.decode(value))
     except UNDECODABLE as error:
-        raise Ruined("an entry cannot be read") from error
+        raise Ruined("an entry cannot be decoded") from error
 
 
 def _term(path: bytes, page: int, value: bytes) -> int:

@@ -1,11 +1,14 @@
-"""What seats say to each other on a stream: frames of a length and msgpack. Whoever is at the other end may lie.
+"""The wire protocol for volume replication: length-prefixed MessagePack frames from an untrusted peer.
 
-    who opens: Feeding (and gives) | Fetching (and takes)        or PageWanted, answered by one Page
-    taker: Having       giver: Beginning       taker, if they have to compare: its inventory, as Listings
-    giver: Pieces, of which the last of a segment has an End; Confirmed        taker: Kept, when that is synced
+1. The initiator sends `StartReplication` (it will send) or `FetchStateRequest` (it will receive).
+   Alternatively it sends `PageRequest`, which is answered by one `PageResponse`.
+2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
+   needed, the receiver then sends its inventory as `InventoryChunk`s.
+3. The sender streams `SegmentChunk`s and `CommitNotice`s. The last chunk of a segment has a `SegmentEnd`.
+4. The receiver sends `SegmentAck` once a segment is synced.
 
-A segment leads from the state that the taker has to any later one. The pages of a piece are compressed with those that they replace
-as zstd's dictionary, so what stayed or only moved costs next to nothing.
+A segment leads from the receiver's state to any later state. A chunk's pages are compressed with the pages
+that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing.
 """
 
 from __future__ import annotations
@@ -30,61 +33,78 @@ from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamErr
 
 DATA_STREAM = "data"
 PIECE_BYTES = 256 * 1024
-"""A piece is full with so much; whatever is in it counts as a page at least."""
+"""The target size of a segment chunk. Every change counts as at least one page."""
 PIECE_BYTES_MAX = 2 * PIECE_BYTES
 FRAME_BYTES_MAX = 2 << 20
 OPENING_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
 SILENCE_S = 60.0
-"""Whoever neither gives nor takes a byte for so long, where one is due, is gone."""
+"""A peer that neither sends nor accepts an expected byte for this long is considered dead."""
 SLICE_BYTES = 4096
-"""Under a limit streams take turns by so much, so that a commit does not wait behind a first copy."""
+"""Under a rate limit, streams take turns in slices of this size, so that a commit does not wait behind an
+initial copy.
+"""
 BURST_S = 0.1
 
 
 class Word(msgspec.Struct, frozen=True, array_like=True):
-    """One frame."""
+    """The base class of all messages on a volume replication stream."""
 
 
 class Feeding(Word, frozen=True, tag=0):
+    """Opens a stream on which the primary, elected with `ballot`, sends segments to a standby."""
     service: ServiceId
     ballot: PenBallot
 
 
 class Fetching(Word, frozen=True, tag=1):
+    """Opens a stream to fetch a peer's volume state, which must be at `position`."""
     service: ServiceId
     position: Position
 
 
 class PageWanted(Word, frozen=True, tag=2):
+    """Requests one page, identified by path, page number and hash, to repair a corrupt copy."""
     service: ServiceId
     page: tuple[bytes, Count, bytes]
 
 
 class Page(Word, frozen=True, tag=3):
+    """The data of the requested page, or empty bytes if the peer does not have it."""
     data: Annotated[bytes, Meta(max_length=changes.PAGE_BYTES)]
 
 
 class Having(Word, frozen=True, tag=4):
-    """The digest of the taker's state; empty if it wants to compare."""
+    """The digest of the receiver's current state, or empty bytes to request a block-by-block comparison."""
 
     digest: bytes
 
 
 class Beginning(Word, frozen=True, tag=5):
+    """The sender's response to `ReceiverDigest`.
+
+    If `compare` is set, the receiver must send its inventory.
+    """
     compare: bool
 
 
 class Listing(Word, frozen=True, tag=6):
+    """A compressed part of the receiver's list of files and block hashes."""
     frames: bytes
 
 
 class End(msgspec.Struct, frozen=True, array_like=True):
+    """Ends a segment: its number, and the digest that the volume must have after applying it."""
     number: Count
     digest: bytes
 
 
 class Piece(Word, frozen=True, tag=7):
+    """One part of a segment: a compressed list of changes and their compressed page data.
+
+    `end` is set on the segment's last chunk. `committed` is the newest committed segment number, or -1 if it
+    is unknown.
+    """
     plan: bytes
     pages: bytes
     end: End | None = None
@@ -92,10 +112,12 @@ class Piece(Word, frozen=True, tag=7):
 
 
 class Confirmed(Word, frozen=True, tag=8):
+    """Tells a standby that the segments up to `number` are committed."""
     number: int
 
 
 class Kept(Word, frozen=True, tag=9):
+    """Tells the primary that the standby has synced the segments up to `number` to disk."""
     number: Count
 
 
@@ -109,14 +131,14 @@ W = TypeVar("W", bound=Word)
 
 
 class Upload:
-    """The limit that all seats of a computer share. `bytes_per_s` says 0 for none."""
+    """The upload rate limit that all volume replicas on a node share. A rate of 0 means unlimited."""
 
     def __init__(self, bytes_per_s: Callable[[], int]) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_s = float("-inf")
 
     async def send(self, stream: LinkStream, data: bytes) -> None:
-        """Raises `LinkError`, `TimeoutError`."""
+        """Write `data` to `stream` within the rate limit. Raises `LinkError` or `TimeoutError`."""
         step = SLICE_BYTES if self._bytes_per_s() else PIECE_BYTES
         for at in range(0, len(data), step):
             part = data[at : at + step]
@@ -129,22 +151,27 @@ class Upload:
 
 
 class Line:
-    """Words on one stream. Raises `LinkError`, `TimeoutError`, `Malformed`."""
+    """Sends and receives volume replication messages on one stream.
+
+    Methods raise `LinkError`, `TimeoutError` or `MalformedMessageError`.
+    """
 
     def __init__(self, stream: LinkStream, upload: Upload) -> None:
         self._stream, self._upload = stream, upload
         self._reader = FrameReader(stream, SILENCE_S, READ_AHEAD_BYTES)
 
     async def aclose(self) -> None:
+        """Abort the stream."""
         await self._stream.abort()
 
     async def say(self, word: Word) -> None:
+        """Send one message, within the node's upload rate limit."""
         await self._upload.send(self._stream, encode_frame(word))
 
     async def hear(
         self, kind: type[W], patience_s: float | None = SILENCE_S, bytes_max: int = FRAME_BYTES_MAX
     ) -> W:
-        """The next word, which has to be of this kind."""
+        """Return the next message, which must be of type `kind` and at most `bytes_max` bytes long."""
         if not await self._reader.has_more(patience_s):
             raise LinkError("the stream has ended")
         try:
@@ -154,17 +181,22 @@ class Line:
         except FrameError as error:
             raise Malformed(str(error)) from error
         if not isinstance(word, kind):
-            raise Malformed(f"{type(word).__name__} instead of {kind.__name__}")
+            raise Malformed(f"expected a {kind.__name__} message but received {type(word).__name__}")
         return word
 
     async def until_closed(self) -> None:
-        """Wait until the other side hangs up: who does so first loses what it has under way."""
+        """Wait for the peer to close the stream, because closing it first would lose data that is in
+        flight.
+        """
         with contextlib.suppress(LinkError):
             await self._reader.has_more(SILENCE_S)
 
 
 class Portions:
-    """A plan, piece by piece. A portion stays `due` until it is `done`, since reading it may have to be tried again. Blocking."""
+    """Splits a plan of changes into batches of about `CHUNK_BYTES`. Blocking.
+
+    A batch stays `current` until `advance` is called, because reading its pages may have to be retried.
+    """
 
     def __init__(self, plan: Iterator[Planned]) -> None:
         self._plan = plan
@@ -173,6 +205,7 @@ class Portions:
         self.over = False
 
     def due(self) -> list[Planned]:
+        """Return the current batch, filling it from the plan if needed."""
         while self._size_bytes < PIECE_BYTES and not self.over:
             if (one := next(self._plan, None)) is None:
                 self.over = True
@@ -182,11 +215,15 @@ class Portions:
         return self._due
 
     def done(self) -> None:
+        """Discard the current batch, so that `current` returns the next one."""
         self._due, self._size_bytes = [], 0
 
 
 def packed(store: Store, base: int, version: int, plan: list[Planned]) -> tuple[bytes, bytes]:
-    """Plan and pages of a piece. Blocking; raises `PageDamaged`."""
+    """Return the compressed plan and page data of a segment chunk, delta-encoded against version `base`.
+
+    Blocking. Raises `CorruptPageError` if a page of `version` is corrupt.
+    """
     told: list[bytes | Span] = []
     old, new = [], []
     for one in plan:
@@ -203,22 +240,27 @@ def packed(store: Store, base: int, version: int, plan: list[Planned]) -> tuple[
 
 
 def unpacked(store: Store, piece: Piece) -> list[Change]:
-    """The changes in a piece that was made against the store's newest state. Blocking; raises `Malformed`, `PageDamaged`."""
+    """Return the changes in a chunk that was delta-encoded against the store's newest version. Blocking.
+
+    Raises:
+        MalformedMessageError: The chunk is invalid.
+        CorruptPageError: A local page that the chunk is based on is corrupt.
+    """
     try:
         plan: list[bytes | Span] = _PLAN.decode(widened(piece.plan))
     except UNDECODABLE as error:
-        raise Malformed("a plan that cannot be read") from error
+        raise Malformed("the chunk's plan cannot be decoded") from error
     spans = [one for one in plan if isinstance(one, Span)]
     size_bytes = sum(span.size_bytes for span in spans)
     if size_bytes > PIECE_BYTES_MAX or not all(
         span.size_bytes > 0 and 0 <= span.first < changes.FILE_BYTES_MAX for span in spans
     ):
-        raise Malformed("pages beyond all bounds")
+        raise Malformed("the chunk's page ranges exceed the limits")
     base = store.cover.head.number
     old = [store.read(base, span.like, span.first, span.size_bytes) for span in spans if span.like]
     data, at = widened(piece.pages, b"".join(old)), 0
     if len(data) != size_bytes:
-        raise Malformed("other pages than were planned")
+        raise Malformed("the chunk's page data does not match its plan")
     found: list[Change] = []
     for one in plan:
         if isinstance(one, Span):
@@ -227,23 +269,26 @@ def unpacked(store: Store, piece: Piece) -> list[Change]:
         elif isinstance(change := changes.decode(one), Entry | Gone):
             found.append(change)
         else:
-            raise Malformed(f"{type(change).__name__} in a plan")
+            raise Malformed(f"unexpected {type(change).__name__} in the chunk's plan")
     return found
 
 
 def squeezed(data: bytes, like: bytes = b"") -> bytes:
-    """Compressed, for somebody who has `like`."""
+    """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
     return zstandard.ZstdCompressor(dict_data=_dictionary(like)).compress(data)
 
 
 def widened(data: bytes, like: bytes = b"") -> bytes:
-    """What was `squeezed`. Raises `Malformed`."""
+    """Reverse `compress`, given the same `reference`.
+
+    Raises `MalformedMessageError` for invalid or oversized input.
+    """
     try:
         if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
-            raise Malformed("a piece that is too large")
+            raise Malformed("the chunk is too large")
         return zstandard.ZstdDecompressor(dict_data=_dictionary(like)).decompress(data)
     except zstandard.ZstdError as error:
-        raise Malformed("a piece that cannot be read") from error
+        raise Malformed("the chunk cannot be decompressed") from error
 
 
 def _dictionary(like: bytes) -> zstandard.ZstdCompressionDict | None:
@@ -251,7 +296,7 @@ def _dictionary(like: bytes) -> zstandard.ZstdCompressionDict | None:
 
 
 def joined(messages: Iterator[changes.Message]) -> bytes:
-    """The next of them as frames, about a piece; empty at their end."""
+    """Consume and encode about `CHUNK_BYTES` of messages. Return empty bytes when none are left."""
     frames = bytearray()
     while len(frames) < PIECE_BYTES and (message := next(messages, None)) is not None:
         frames += changes.encode(message)

@@ -1,9 +1,11 @@
-"""The past of what services keep, and what people do with it (decisions 0050 and 0051).
+"""Snapshots, export and restore of volumes (decisions 0050 and 0051).
 
-trees      a whole state as a stream, checked, in portions for threads
-cuts       which cuts there are, and which stay
-packs      a state as sealed objects, without what the cut before has; and back
-archive    a state as a plain tar; and back
-errands    asking the computer that has the data
-historian  what that one does: cuts every hour and when asked, giving and replacing states; emptying the bin
+| file | owns |
+| --- | --- |
+| `tree_stream.py` | a volume's full contents as a validated stream of changes |
+| `retention.py` | listing snapshots, and the retention policy |
+| `packs.py` | storing a snapshot as deduplicated, encrypted objects, and reading it back |
+| `tar.py` | export to and import from plain tar archives |
+| `rpc.py` | requests to the node that has a volume |
+| `service.py` | hourly and on-demand snapshots, reading and restoring, purging the trash |
 """

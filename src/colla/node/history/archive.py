@@ -1,7 +1,7 @@
-"""A state as a plain tar, which needs no colla to be read; and any tar of the kept folders as a state.
+"""Exports a volume as a plain tar archive, and imports any tar archive of the volume's directories.
 
-Invariants: an archive is there whole or not at all, replaces no file, and only its owner can read it. Nothing is ever unpacked
-to this computer's disk.
+Invariants: an export is created atomically, never replaces a file, and is readable only by its owner. An
+import never extracts anything to the host's file system.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ EXPORT_VERSION: Final = 1
 VERSION_COMMENT: Final = "colla export format "
 """The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
 SECRETS: Final = b"colla-secrets.json"
-"""At the top of an archive: the service's secrets, in clear, by their names."""
+"""A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
 HEAD_BYTES_MAX, HEADS_BYTES_MAX = 256 << 10, 256 << 20
-"""Of the long names and attributes of one file, and of all: tarfile keeps them in memory."""
+"""Limits on the extended headers of one member and of all members, because tarfile keeps them in memory."""
 MTIME_S_MAX: Final = 2**34
 TYPES: Final = {FILE: tarfile.REGTYPE, FOLDER: tarfile.DIRTYPE, LINK: tarfile.SYMTYPE}
 TEXT: Final = ("utf-8", "surrogateescape")
@@ -76,7 +76,11 @@ class _Writing:
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (OWN, SECRETS)
 
     def _harmless(self, entry: Entry) -> Entry:
-        """Whoever ran the service chose names and modes, and its owner may unpack them in his home, or as root."""
+        """Move stray paths aside and clear setuid and setgid bits on files.
+
+        The node that ran the service chose the names and modes, and the owner may extract them at home or as
+        root.
+        """
         path = entry.path
         if path != SECRETS and not _belongs(path, entry.kind == FOLDER, self._places):
             path = self._elsewhere + path
@@ -97,7 +101,7 @@ def _places_of(folders: Sequence[str]) -> list[bytes]:
 
 
 def _belongs(path: bytes, is_folder: bool, places: Sequence[bytes]) -> bool:
-    """Whether it lies in a kept folder, is one, or is a folder above one."""
+    """Return whether `path` is a volume directory, lies inside one, or is a parent directory of one."""
     return any(
         path.startswith(place + b"/") or (is_folder and (place + b"/").startswith(path + b"/"))
         for place in (OWN, *places)
@@ -119,7 +123,14 @@ def _head(entry: Entry, *, is_first: bool) -> bytes:
 async def write_archive(
     target: Path, tree: Tree, secrets: Mapping[str, str], folders: Sequence[str]
 ) -> tuple[int, int]:
-    """How many files it has, and its length in bytes. Raises `CollaError`: `target_exists`, `bad_volume_data`, and as `disk_errors`."""
+    """Write a volume's contents and the service's secrets to the new tar archive `target`.
+
+    Returns:
+        The number of files, and the size of the archive in bytes.
+
+    Raises:
+        CollaError: `target_exists`, `bad_data`, or a disk error.
+    """
     _check_free(target)
     with disk_errors(target), tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as folder:
         unfinished = Path(folder) / "archive"
@@ -131,7 +142,7 @@ async def write_archive(
                     [Entry(SECRETS, FILE, 0o600, 0, 0, time.time_ns(), len(text)), Pages(SECRETS, 0, text)]
                 )
             async for portion in portions(tree):
-                # A program must not choose the secrets that it is restored with.
+                # A workload must not be able to choose the secrets that it is restored with.
                 await asyncio.to_thread(
                     writing.take, [one for one in portion if one.path.partition(b"/")[0] != SECRETS]
                 )
@@ -145,45 +156,54 @@ async def write_archive(
 def _check_free(target: Path) -> None:
     if os.path.lexists(target):
         raise CollaError(
-            "target_exists", f"{target} exists already.", "Name another file, or move that one away."
+            "target_exists", f"{target} already exists.", "Choose another file name, or move the existing file."
         )
     if not target.parent.is_dir():
-        raise CollaError("directory_missing", f"There is no folder {target.parent}.", "Check its path.")
+        raise CollaError("directory_missing", f"The directory {target.parent} does not exist.", "Check the path.")
 
 
 class _Member(tarfile.TarInfo):
     __slots__ = ()
 
     def _proc_member(self, tar: tarfile.TarFile) -> object:
-        """Where tarfile lets subclasses in, before it reads what belongs to a head."""
+        """Reject oversized headers. tarfile calls this subclass hook before it reads a header's payload."""
         extends = self.type in (b"x", b"X", b"g", tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
         if self.size < 0 or (extends and self.size > HEAD_BYTES_MAX):
-            raise ValueError("what it says of a file is beyond all bounds")
+            raise ValueError("a file header has an invalid size")
         return super()._proc_member(tar)  # type: ignore[misc]
 
 
 class Archive:
-    """A tar, compressed or not, that has been listed. To be made on a thread, and closed. Raises `CollaError("bad_archive")`."""
+    """A validated tar archive, optionally compressed, from which a volume can be restored.
+
+    The constructor blocks while it lists the archive. Call `close` when done. Invalid archives raise
+    `CollaError` (`bad_archive`).
+    """
 
     def __init__(self, path: Path, folders: Sequence[str], *, owners: bool) -> None:
-        """`folders` are those that the service keeps. Without `owners` its program has only one user."""
+        """Open and validate the archive at `path`.
+
+        Args:
+            directories: The paths of the service's volume.
+            keep_owners: Whether to preserve user and group IDs. Pass False if the workload has only one user.
+        """
         self.secrets: dict[str, str] = {}
         self._path, self._owners = path, owners
         self._places = _places_of(folders)
         self._members: dict[bytes, tuple[Entry, tarfile.TarInfo | None]] = {}
         with self._understood(), contextlib.ExitStack() as stack:
             if not path.is_file():
-                raise ValueError("there is no such file")
+                raise ValueError("the file does not exist")
             try:
                 self._tar = stack.enter_context(tarfile.open(path, encoding=TEXT[0], tarinfo=_Member))
             except tarfile.ReadError:
-                raise ValueError("it is no tar") from None
+                raise ValueError("it is not a tar archive") from None
             self._list()
             self.close = stack.pop_all().close
         self.size_bytes = sum(entry.size for entry, _ in self._members.values())
 
     async def tree(self) -> AsyncIterator[Change]:
-        """What it holds."""
+        """Yield the archive's contents as a stream of entries and pages."""
         with self._understood():
             for entry, member in self._members.values():
                 yield entry
@@ -201,7 +221,7 @@ class Archive:
             yield
         except BROKEN as error:
             places = " ".join(place.decode() for place in self._places)
-            hint = f"Give what `colla volume export` wrote, or pack the kept folders: tar cf FILE {places}"
+            hint = f"Use a file written by `colla volume export`, or pack the volume's directories: tar cf FILE {places}"
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:
@@ -218,17 +238,17 @@ class Archive:
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
             elif path and not member.isdev():
                 self._add(path, member)
-        # tarfile takes an archive that breaks off between two files for a whole one.
+        # tarfile does not notice an archive that is truncated between two members.
         assert self._tar.fileobj is not None
         self._tar.fileobj.seek(self._tar.offset)
         if self._tar.fileobj.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
-            raise ValueError("it is not whole")
+            raise ValueError("it is truncated")
         if not any(place in self._members for place in self._places):
-            raise ValueError("it has none of the folders that the service keeps")
+            raise ValueError("it contains none of the volume's directories")
 
     def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
         if not changes.is_path(path) or not _belongs(path, member.isdir(), self._places):
-            raise ValueError(f"{member.name!r} lies in no folder that the service keeps")
+            raise ValueError(f"{member.name!r} is outside the volume's directories")
         if member.islnk():
             member = self._members[_path_of(member.linkname)][1] or member
         names = path.split(b"/")
@@ -242,10 +262,10 @@ class Archive:
             entry = Entry(path, LINK, mode, uid, gid, target=member.linkname.encode(*TEXT))
         else:
             if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
-                raise ValueError(f"the time of {member.name!r} is beyond all bounds")
+                raise ValueError(f"the modification time of {member.name!r} is out of range")
             mtime_ns = int(mtime_s.scaleb(9))
             entry = Entry(path, FILE, mode, uid, gid, mtime_ns, member.size)
-        changes.decode(changes.encode(entry)[changes.LENGTH.size :])  # Raises for what no tree can have.
+        changes.decode(changes.encode(entry)[changes.LENGTH.size :])  # Raises if the entry is invalid.
         self._members[path] = (entry, member)
 
 

@@ -1,6 +1,7 @@
-"""The cuts in a service's history: names of the service below `.history/`, and which of them stay.
+"""Lists a service's snapshots and applies the retention policy.
 
-Each computer numbers its own and uses free numbers again, since removed names count against the service's quota too.
+A snapshot is an object name under `.history/` in the service's namespace. Each node numbers its own snapshots
+and reuses free numbers, because removed names also count against the service's quota.
 """
 
 from __future__ import annotations
@@ -20,17 +21,20 @@ HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 WEEK_S: Final = 7 * DAY_S
 KEPT: Final = ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4))
-"""So many whole hours, days and weeks back, the state at the beginning of each can be had."""
+"""Pairs of (period, count). The state at the start of each of the last `count` periods stays restorable."""
 OCCASIONS_KEPT: Final = 5
 OCCASION_KEPT_S: Final = 4 * WEEK_S
-"""Beside these, the newest cuts of each occasion stay, so long."""
+"""In addition, the newest `RECENT_PER_TRIGGER` snapshots of each trigger are retained for this long."""
 
 Occasion = Literal["hourly", "update", "restore", "import", "manual"]
 """Why a snapshot was created: on schedule, before an operation, or on request. An import also restores secrets."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
-    """What every member can see of a cut. `version`: of the service then."""
+    """The unencrypted metadata of a snapshot, which every member can read.
+
+    `at_s` is a Unix time, and `version` is the version of the service's specification at that time.
+    """
 
     at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
     occasion: Occasion
@@ -39,7 +43,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """One state in the history; `node` made it."""
+    """A stored point-in-time copy of a volume. `node` is the node that took it."""
 
     named: Named
     node: NodeId
@@ -47,7 +51,7 @@ class Cut(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """What people call it."""
+        """The ID by which users refer to the snapshot."""
         return f"cut-{self.named.object.hex()[:6]}"
 
 
@@ -56,38 +60,41 @@ def _folder(service: ServiceId) -> str:
 
 
 def cuts_of(names: Names, service: ServiceId) -> list[Cut]:
-    """The newest first."""
+    """Return the service's snapshots, newest first."""
     found = []
     for entry in names.entries(_folder(service)):
         named, node = next((one.named, one.node) for one in (entry.current, *entry.conflicts) if one.named)
         try:
             found.append(Cut(named, node, msgspec.msgpack.decode(named.note, type=Note)))
         except UNDECODABLE:
-            continue  # Somebody put a file there by hand: it is no cut.
+            continue  # Someone stored a file here manually. It is not a snapshot.
     return sorted(found, key=lambda cut: -cut.note.at_s)
 
 
 def free_path(names: Names, service: ServiceId, node: NodeId) -> str:
-    """Where that computer names its next one."""
+    """Return an unused object name for the next snapshot that `node` takes of the service."""
     paths = (f"{_folder(service)}{node.hex()[:16]}/{number}" for number in itertools.count())
     return next(path for path in paths if names.find(path) is None)
 
 
 def stored_bytes(cuts: Iterable[Cut]) -> int:
-    """What one copy of them takes."""
+    """Return the storage that one copy of these snapshots uses. Shared objects are counted once."""
     return sum({kept: size for cut in cuts for kept, size in cut.named.objects.items()}.values())
 
 
 def surplus(cuts: Sequence[Cut], now_s: float, bytes_max: int) -> list[Cut]:
-    """Those of `cuts`, newest first, that go. One stays for the moments at which it was the newest, not for its own age: the last
-    before a mistake may be months old. Beyond `bytes_max` the oldest go, but never the newest two.
+    """Return the snapshots that the retention policy deletes. `snapshots` must be sorted newest first.
+
+    A snapshot is retained if it was the newest one at a retained hour, day or week boundary, whatever its own
+    age, because the last snapshot before a mistake may be months old. While the total exceeds `bytes_max`,
+    the oldest are deleted as well, but at least two are retained.
     """
     moments = [now_s, *((now_s // step - back) * step for step, count in KEPT for back in range(count + 1))]
     wanted = [next((cut for cut in cuts if cut.note.at_s <= moment), None) for moment in moments]
     for occasion in dict.fromkeys(cut.note.occasion for cut in cuts):
         alike = [cut for cut in cuts if cut.note.occasion == occasion]
         wanted += [cut for cut in alike[:OCCASIONS_KEPT] if now_s - cut.note.at_s < OCCASION_KEPT_S]
-    # What seems to come from the future is not for this clock to judge.
+    # A snapshot dated in the future is retained, because the local clock may be wrong.
     staying = [cut for cut in cuts if cut in wanted or cut.note.at_s > now_s]
     while len(staying) > 2 and stored_bytes(staying) > bytes_max:
         staying.pop()

@@ -1,10 +1,14 @@
-"""What one computer asks of another that has a service's data, on a stream of its own, and who may ask it.
+"""The RPC protocol for snapshot operations on the node that has a volume, and its authorization rule.
 
-    asker: Errand        other: Reply, which says no more than that it may
-    a state travels as `Part`s, ended by an empty one: to the asker for `read`, from it for a `replace` that names no state
-    other: Reply
+Each call uses its own stream:
 
-A `Reply` with an error may come instead of anything. A state that breaks off is an error, never a shorter state.
+1. The client sends a `SnapshotRequest`.
+2. The server sends an empty `SnapshotResponse` to accept it.
+3. Volume contents follow as `TreeChunk`s, ended by an empty one. They go to the client for `read`, and to the
+   server for a `replace` that names no snapshot.
+4. The server sends the final `SnapshotResponse`.
+
+A response with an error may arrive in place of any message. Truncated contents are always an error.
 """
 
 from __future__ import annotations
@@ -34,16 +38,21 @@ from colla.node.links.framing import FrameError, FrameReader, encode_frame
 HISTORY_STREAM: Final = "history"
 FRAME_BYTES_MAX: Final = 4 << 20
 WORDS_BYTES_MAX: Final = 16 << 10
-"""Of an errand, and of a reply."""
+"""The size limit of a request or a response."""
 ANSWER_S: Final = 15.0
 SILENT_S: Final = 300.0
-"""How long a state may stand still on its way."""
+"""How long a transfer of volume contents may make no progress."""
 
 
 class Errand(msgspec.Struct, frozen=True, tag=True):
-    """`state`: a cut, or a branch of the asked computer; empty: the data as they are, or for `replace` those that follow.
+    """Asks a node to perform an operation on a service's volume.
 
-    It is not done before the asked computer knows `version` of the service.
+    Attributes:
+        operation: `capture` reports the capture status, `cut` takes a snapshot, `read` streams contents,
+            `replace` restores contents, and `drop` deletes a branch.
+        snapshot: A snapshot, or a branch on the receiving node. Empty means the current contents or, for
+            `replace`, the contents that follow on the stream.
+        version: The receiver waits until it knows at least this version of the service.
     """
 
     service: ServiceId
@@ -54,7 +63,11 @@ class Errand(msgspec.Struct, frozen=True, tag=True):
 
 
 class Reply(msgspec.Struct, frozen=True, tag=True):
-    """`name`: of the cut (empty while it is still being stored), of the branch with what was replaced, or of the way of capture."""
+    """The result of a `SnapshotRequest`.
+
+    Depending on the operation, `name` is the new snapshot (empty while it is still being stored), the branch
+    that holds the replaced contents, or the capture mode.
+    """
 
     name: str = ""
     text: str = ""
@@ -63,7 +76,7 @@ class Reply(msgspec.Struct, frozen=True, tag=True):
 
 
 class Part(msgspec.Struct, frozen=True, tag=True):
-    """Changes in their own encoding."""
+    """A part of a volume's contents, encoded as capture protocol frames. An empty chunk marks the end."""
 
     frames: bytes = b""
 
@@ -73,29 +86,38 @@ _DECODER = msgspec.msgpack.Decoder(Errand | Reply | Part)
 
 
 def check_asker(core: Core, service: Service, asker: NodeId, *, touches: bool = True) -> None:
-    """Who may change a service may ask; what `touches` the data, only from a computer that may have them. Raises `not_allowed`."""
+    """Check that the owner of the node `requester` may modify the service.
+
+    If `accesses_data` is set, the node must also be allowed to run the service.
+
+    Raises:
+        CollaError: `not_allowed` if a check fails.
+    """
     member, owner = core.membership.owner_of(asker), core.member_name(service.owner)
     if member is None or not may_change(core.membership, member, service.owner, *service.delegates):
-        raise CollaError("not_allowed", f"The data of {service.name} are {owner}'s.", f"Ask {owner}.")
+        raise CollaError("not_allowed", f"You may not manage the volume of {service.name}, which belongs to {owner}.", f"Ask {owner} to do it.")
     if touches and not service.entrusted_to(asker, member):
-        text = f"The data of {service.name} are only for computers that may run it."
-        raise CollaError("not_allowed", text, f"Do it on one of {owner}'s.")
+        text = f"Only nodes that are allowed to run {service.name} can access its volume."
+        raise CollaError("not_allowed", text, f"Run the command on one of {owner}'s nodes.")
 
 
 class Talk:
-    """One end of such a stream. Raises `CollaError`: `unreachable`, and what the `other` computer replies."""
+    """One end of a snapshot RPC stream.
+
+    Methods raise `CollaError`: `unreachable` if the stream fails, or the error that the peer responds with.
+    """
 
     def __init__(self, stream: LinkStream, other: str) -> None:
         self._stream, self._other = stream, other
         self._reader = FrameReader(stream, idle_timeout_s=None)
 
     async def say(self, said: Errand | Reply | Part) -> None:
-        """Returns when it is on its way."""
+        """Send one message, returning once the stream has accepted it."""
         async with self._within(SILENT_S):
             await self._stream.write(encode_frame(said))
 
     async def hear(self, kind: type[Said], timeout_s: float = ANSWER_S) -> Said:
-        """The next thing, which must be of that kind."""
+        """Return the next message, which must be of type `kind`."""
         async with self._within(timeout_s):
             said = await self._reader.read_frame(
                 _DECODER, FRAME_BYTES_MAX if kind is Part else WORDS_BYTES_MAX
@@ -105,28 +127,28 @@ class Talk:
                     legacy_names.RPC_ERROR_CODES[said.error.code], said.error.message, said.error.hint
                 )
             if not isinstance(said, kind):
-                raise ValueError("it speaks out of turn")
+                raise ValueError("it sent an unexpected message")
             return said
 
     async def say_tree(self, tree: Tree) -> None:
-        """All of a state."""
+        """Send a volume's full contents, followed by the end marker."""
         async for portion in portions(tree):
             await self.say(Part(b"".join(map(changes.encode, portion))))
         await self.say(Part())
 
     async def hear_tree(self) -> AsyncIterator[Change]:
-        """All of a state."""
+        """Yield the volume contents that the peer sends, up to the end marker."""
         frames = changes.Frames()
         while (part := await self.hear(Part, SILENT_S)).frames:
             async with self._within(SILENT_S):
                 heard = frames.feed(part.frames)
             for change in heard:
                 if not isinstance(change, Entry | Pages):
-                    raise unreachable(self._other, "it sends what is no part of a state")
+                    raise unreachable(self._other, "it sent a message that is neither a file entry nor file data")
                 yield change
 
     async def end(self, reply: Reply) -> None:
-        """Say the last word, and wait until the other has hung up."""
+        """Send the final response and wait for the peer to close the stream."""
         await self.say(reply)
         with contextlib.suppress(LinkError, TimeoutError):
             async with asyncio.timeout(SILENT_S):
@@ -143,8 +165,8 @@ class Talk:
 
 
 def unreachable(computer: str, why: str) -> CollaError:
-    """An errand broke off (`unreachable`)."""
-    text = f"{computer} stopped answering: {why or 'not in time'}."
+    """Build the `unreachable` error for an RPC that was interrupted. An empty `reason` means a timeout."""
+    text = f"The request to {computer} failed: {why or 'it timed out'}."
     return CollaError(
-        "unreachable", text, "`colla volume inspect` shows how things stand now; then try again."
+        "unreachable", text, "Check the current state with `colla volume inspect`, then try again."
     )

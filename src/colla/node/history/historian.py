@@ -1,7 +1,9 @@
-"""Makes and reads the cuts of services, carries out errands here or has them carried out elsewhere, and empties the bin.
+"""Takes, prunes and restores volume snapshots, serves snapshot RPCs, and purges the trash.
 
-Invariants: a cut is named only when some repository keeps each of its objects. One of a service is stored at a time, of the state
-as it was when it was asked for. Nothing is thinned or erased by a clock that differs from the others'.
+Invariants:
+- A snapshot gets its name only after each of its objects is stored by at least one repository.
+- A service's snapshots are stored one at a time, and each captures the state at the time of its request.
+- A node whose clock disagrees with the others neither prunes nor purges.
 """
 
 from __future__ import annotations
@@ -48,25 +50,32 @@ log = logging.getLogger(__name__)
 
 LOOK_S: Final = 60.0
 CUT_WAIT_S: Final = 15.0
-"""So long who asked for a cut waits for it; a larger one is stored while he goes on."""
+"""How long a request waits for its snapshot. A larger snapshot continues to be stored in the background."""
 CUTS_WAITING_MAX: Final = 4
-"""Of one service."""
+"""The limit per service."""
 ERRANDS_MAX: Final = 8
-"""Of one other computer at a time."""
+"""The limit on concurrent RPCs per peer."""
 VERSION_LOOK_S: Final = 0.05
 SIZE_TIMES: Final = 2
-"""A history may take so many times what its service may keep."""
+"""A service's snapshots may use this many times its volume size limit."""
 OVERDUE_S: Final = HOUR_S
-"""So long a computer is among the others before it empties the bin: it may not have heard that a service was brought back."""
+"""How long a node must be in contact with the others before it purges a service, since it may have missed a
+restore from the trash.
+"""
 
 
 def erased_at_s(service: Service) -> float:
-    """From when on it may be erased (Unix time); 0 unless it is in the bin."""
+    """Return the Unix time from which a service in the trash may be purged, or 0 if it is not in the
+    trash.
+    """
     return service.binned_ms / 1000 + BIN_DAYS * DAY_S if service.binned_ms else 0.0
 
 
 class Historian:
-    """See the module. Methods raise `CollaError`."""
+    """Takes, prunes, reads and restores volume snapshots, and purges expired services from the trash.
+
+    Methods raise `CollaError`.
+    """
 
     def __init__(
         self,
@@ -80,7 +89,7 @@ class Historian:
         post: Callable[[Event], None],
         tell: Callable[[Notice], None],
     ) -> None:
-        """`folder` is for what is being packed."""
+        """`directory` holds temporary files while a snapshot is being packed."""
         self._folder, self._core, self._data = folder, core, data
         self._objects, self._files, self._links = objects, files, links
         self._ask, self._post, self._tell = asking.ask, post, tell
@@ -92,20 +101,25 @@ class Historian:
         self._overdue_s: dict[ServiceId, float] = {}
 
     async def close(self) -> None:
-        """Give up the cuts that are under way."""
+        """Cancel the snapshots that are still being stored."""
         await self._chores.end()
 
-    # -- now and then ---------------------------------------------------------------------------------------
+    # -- periodic maintenance -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """For as long as the node lives."""
+        """Remove leftover temporary files, then run maintenance every minute until canceled."""
         await asyncio.to_thread(remove_tree, self._folder)
         while True:
             await asyncio.sleep(LOOK_S)
             await self.look(time.time(), time.monotonic())
 
     async def look(self, wall_s: float, awake_s: float) -> None:
-        """Do what is due at this Unix time; `awake_s` stands still while the computer sleeps."""
+        """Prune old snapshots, take hourly snapshots that are due, and purge expired services from the trash.
+
+        Args:
+            wall_s: The current Unix time.
+            awake_s: A monotonic time that does not advance while the computer is suspended.
+        """
         overdue_s, self._overdue_s = self._overdue_s, {}
         for service in self._core().catalogue.services():
             try:
@@ -114,14 +128,14 @@ class Historian:
                     try:
                         await self._thin(service, wall_s)
                     except CollaError as error:
-                        log.warning("removing old states of %s, again in a minute: %s", service.name, error)
+                        log.warning("pruning the snapshots of %s failed; retrying in a minute: %s", service.name, error)
                     await self._cut_if_due(service, wall_s)
                 if 0 < erased_at_s(service) <= wall_s and await self._may_erase(service):
                     self._overdue_s[service.id] = since_s = overdue_s.get(service.id, awake_s)
                     if awake_s - since_s >= OVERDUE_S:
                         await self._ask(EliminateService(service.id))
             except CollaError as error:
-                log.warning("looking after the data of %s, again in a minute: %s", service.name, error)
+                log.warning("volume maintenance for %s failed; retrying in a minute: %s", service.name, error)
 
     async def _cut_if_due(self, service: Service, wall_s: float) -> None:
         last = next((cut.note for cut in self.cuts(service.id) if cut.note.at_s <= wall_s), None)
@@ -144,7 +158,7 @@ class Historian:
         return core.identity.node in wrong or 2 * len(wrong) > len(core.setting.others())
 
     async def _may_erase(self, service: Service) -> bool:
-        """Only among those who would know if it had been brought back."""
+        """Return whether purging is allowed, and every node that could know of a restore is online."""
         core = self._core()
         if not may_change(core.membership, core.setting.member(), service.owner) or self._doubts_clock():
             return False
@@ -155,13 +169,13 @@ class Historian:
         knowing = seats or [one.id for one in core.membership.nodes()]
         return all(map(core.presence.is_present, knowing)) and core.catalogue.service(service.id) == service
 
-    # -- making cuts ----------------------------------------------------------------------------------------
+    # -- taking snapshots -----------------------------------------------------------------------------------
 
     async def _cut(self, service: Service, occasion: Occasion) -> str:
-        """Its name; empty if it is still being stored."""
+        """Take a snapshot and return its name, or "" if it is still being stored."""
         if self._waiting[service.id] >= CUTS_WAITING_MAX:
             raise CollaError(
-                "busy", f"Earlier states of {service.name} are still being stored.", "Try again later."
+                "busy", f"Earlier snapshots of {service.name} are still being stored.", "Try again later."
             )
         held = contextlib.AsyncExitStack()
         snapshot = await held.enter_async_context(self._data.snapshot(service.id))
@@ -173,7 +187,7 @@ class Historian:
                 async with held, self._turns.setdefault(service.id, asyncio.Lock()):
                     cut = await self._store(service, note, snapshot.changes(), snapshot.size_bytes)
             except CollaError as error:
-                text = f"The newest state of {service.name} is not in its history. {error}"
+                text = f"The latest snapshot of {service.name} could not be stored. {error}"
                 self._failed[service.id] = (note.at_s, text)
                 self._tell(Notice("snapshot_failed", text, service.id))
                 return error
@@ -183,7 +197,7 @@ class Historian:
             return cut
 
         storing = self._chores.spawn(store())
-        # Nothing else has the secrets that an import replaces.
+        # An import waits without a timeout, because only this snapshot has the secrets that it replaces.
         await asyncio.wait([storing], timeout=None if occasion == "import" else CUT_WAIT_S)
         made = storing.result() if storing.done() else None
         if isinstance(made, CollaError):
@@ -202,7 +216,7 @@ class Historian:
             )
             if not copies.copies:
                 raise no_room(copies)
-            # What has no name yet is forgotten after an hour, unless somebody asks about it.
+            # An unnamed object is garbage collected after an hour unless a node queries it.
             await self._files.count(placed)
             placed.append(stored.object)
             return stored
@@ -239,7 +253,7 @@ class Historian:
             before = await self.index(cuts[0]) if cuts else packs.Index()
         except CollaError as error:
             log.warning(
-                "the next cut of %s is stored whole, since the last cannot be read: %s", service.name, error
+                "storing a full snapshot of %s because the previous snapshot cannot be read: %s", service.name, error
             )
             return {}
         holders = await self._files.count([pack.object for pack in before.packs])
@@ -247,19 +261,19 @@ class Historian:
             packs.reusable, before, {one for one, nodes in holders.items() if nodes}
         )
 
-    # -- reading cuts ---------------------------------------------------------------------------------------
+    # -- reading snapshots ----------------------------------------------------------------------------------
 
     def cuts(self, service: ServiceId) -> list[Cut]:
-        """The newest first."""
+        """Return the service's snapshots, newest first."""
         return cuts_of(self._core().names, service)
 
     async def index(self, cut: Cut) -> packs.Index:
-        """Fetched and opened."""
+        """Fetch, decrypt and decode the snapshot's index, which lists its files and blocks."""
         packed = bytearray()
         async for piece in self._files.read(cut.named.path, cut.named.object):
             packed += piece
             if len(packed) > packs.INDEX_BYTES_MAX:
-                raise unsound("their index is too long")
+                raise unsound("the snapshot index is too large")
         service = self._core().catalogue.service(service_of(cut.named.path) or ServiceId(b""))
         keeps = service.specification.keeps if service else None
         return await asyncio.to_thread(packs.decode_index, bytes(packed), keeps.bytes_max if keeps else 0)
@@ -279,10 +293,13 @@ class Historian:
             async for change in packs.Unpacking(index, self._objects).tree():
                 yield change
 
-    # -- errands --------------------------------------------------------------------------------------------
+    # -- RPCs -----------------------------------------------------------------------------------------------
 
     async def read(self, node: NodeId, service: ServiceId, state: str) -> AsyncIterator[Change]:
-        """A state, as that computer has it."""
+        """Yield the contents of a snapshot or branch, read through `node`.
+
+        An empty name reads the current volume.
+        """
         errand = Errand(service, "read", state)
         async with contextlib.AsyncExitStack() as stack:
             if node == self._core().identity.node:
@@ -294,7 +311,11 @@ class Historian:
                 yield change
 
     async def send(self, node: NodeId, errand: Errand, tree: Tree | None = None) -> Reply:
-        """Have that computer, which may be this one, carry it out; `tree` is for a `replace` that names no state."""
+        """Execute `request` on `node`, which may be this node, and return the response.
+
+        Args:
+            tree: The new volume contents, for a `replace` request that names no snapshot.
+        """
         if node == self._core().identity.node:
             return await self._carry_out(await self._admit(node, errand), errand, tree)
         async with contextlib.AsyncExitStack() as stack:
@@ -317,13 +338,13 @@ class Historian:
         return talk
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """One errand of another computer."""
+        """Serve one snapshot RPC on a stream that `peer` opened."""
         talk = Talk(stream, self._core().node_name(peer))
         self._serving[peer] += 1
         try:
             await talk.end(await self._reply(peer, talk))
         except CollaError as error:
-            log.info("an errand about data: %s", error.message)
+            log.info("snapshot RPC failed: %s", error.message)
         finally:
             self._serving[peer] -= 1
             await stream.abort()
@@ -332,7 +353,7 @@ class Historian:
         try:
             errand = await talk.hear(Errand)
             if self._serving[peer] > ERRANDS_MAX:
-                raise CollaError("busy", "Too much is asked about data at once.", "Try again in a moment.")
+                raise CollaError("busy", "The node is handling too many volume requests.", "Try again in a moment.")
             service = await self._admit(peer, errand)
             await talk.say(Reply())
             if errand.what != "read":
@@ -352,14 +373,14 @@ class Historian:
                 return service
             await asyncio.sleep(VERSION_LOOK_S)
         raise CollaError(
-            "not_ready", "The computer with the data has not heard of this version yet.", "Try again."
+            "not_ready", "The node that has the volume has not received this version of the service yet.", "Try again."
         )
 
     async def _carry_out(self, service: Service, errand: Errand, tree: Tree | None) -> Reply:
         if errand.what == "cut":
             return Reply(await self._cut(service, errand.occasion))
         if errand.what == "replace":
-            why = "before going back"
+            why = "before a restore"
             return Reply(
                 await self._data.replace(
                     service.id, checked(tree or self._tree(service.id, errand.state)), why

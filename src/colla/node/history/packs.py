@@ -1,8 +1,13 @@
-"""A state as objects: blocks of its files, compressed and sealed, in packs; and an index that says where each lies.
+"""The storage format of snapshots: compressed, encrypted blocks in pack objects, plus an index, as in restic.
 
-A cut uses the packs of the one before, so it costs what has changed. Each pack has a key of its own, which only indexes tell, and
-these are sealed as all that a service names. Invariants: equal blocks lie in one cut once; a cut needs at most `REUSED_MAX` old
-packs and about `NEW_MAX` new ones, so that one record names them; an index may be a liar's, and is read within bounds.
+A snapshot reuses the packs of the previous one, so it costs only what has changed. Each pack has its own key,
+which is stored only in indexes. Indexes are encrypted like all named objects of a service.
+
+Invariants:
+- Identical blocks are stored once per snapshot.
+- A snapshot references at most `REUSED_MAX` old packs and about `NEW_PACKS_MAX` new ones, so that one record
+  can list them.
+- An index is untrusted input and is decoded within size limits.
 """
 
 from __future__ import annotations
@@ -41,18 +46,21 @@ NEW_MAX: Final = 256
 REUSED_MAX: Final = 512
 SMALL_BYTES: Final = 1 << 20
 SMALL_MAX: Final = 24
-"""More small packs than these are made into one."""
+"""If there are more small packs than this, their blocks are repacked instead of reused."""
 INDEX_BYTES_MAX: Final = 256 << 20
 LISTED_BLOCK_BYTES_MAX: Final = 56
 SECRETS_BYTES_MAX: Final = SECRETS_MAX * (80 << 10)
-"""What one block, and all secrets, take of an honest index at most."""
+"""The most that one block, and all secrets together, can occupy in a valid index."""
 CHUNKS_REMEMBERED: Final = 32
-"""While reading: a file that changed often has its blocks in many packs by turns."""
+"""How many chunks the reader caches.
+
+A frequently changed file has its blocks interleaved across many packs.
+"""
 HASH_BYTES: Final = 20
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True):
-    """An object of sealed blocks, one behind the other."""
+    """An object that holds a sequence of encrypted snapshot blocks, and the key that decrypts them."""
 
     object: Annotated[ObjectId, KEY]
     size_bytes: Count
@@ -60,7 +68,11 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where the content of this hash lies: in which of the index's packs, as the how-manieth, from which byte on."""
+    """The location of a block of file data in a snapshot's packs.
+
+    `pack` indexes the snapshot's pack list, `sequence` is the block's number in that pack, and `offset` is
+    its byte offset.
+    """
 
     hash: Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
     pack: Count
@@ -70,14 +82,17 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Listed(msgspec.Struct, frozen=True, array_like=True):
-    """An `Entry` in its own encoding, and its blocks by their numbers; the others are zeros."""
+    """One encoded file entry of a snapshot, with its blocks by block number. Missing blocks are all zeros."""
 
     entry: bytes
     blocks: dict[Count, Block]
 
 
 class Index(msgspec.Struct, frozen=True):
-    """One state. `secrets` are those of its time, sealed as in their records: for the owner's computers, not for all who read this."""
+    """The table of contents of a snapshot: its packs, its files and the service's secrets at that time.
+
+    The secrets stay encrypted for the owner's nodes, so not every reader of the index can decrypt them.
+    """
 
     packs: tuple[Pack, ...] = ()
     entries: tuple[Listed, ...] = ()
@@ -86,7 +101,10 @@ class Index(msgspec.Struct, frozen=True):
 
 
 class _Outline(msgspec.Struct, frozen=True):
-    """An `Index` as it is read first: blocks and secrets take many times their length once they are decoded."""
+    """A partly decoded `SnapshotIndex`.
+
+    It allows size checks first, because decoding multiplies the memory use.
+    """
 
     packs: Annotated[tuple[Pack, ...], Meta(max_length=NEEDS_MAX)]
     entries: Annotated[tuple[tuple[bytes, msgspec.Raw], ...], Meta(max_length=changes.ENTRIES_MAX)]
@@ -98,15 +116,26 @@ _SECRETS = msgspec.msgpack.Decoder(Annotated[tuple[SealedSecret, ...], Meta(max_
 
 
 def encode_index(index: Index) -> bytes:
-    """Raises `CollaError("bad_volume_data")` for one that could not be read again."""
+    """Serialize and compress an index.
+
+    Raises `CollaError` (`bad_data`) if it is too large to be read back.
+    """
     plain = msgspec.msgpack.encode(index)
     if len(plain) > INDEX_BYTES_MAX:
-        raise unsound("they are too large for a history")
+        raise unsound("it is too large for a snapshot")
     return zstandard.compress(plain)
 
 
 def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
-    """Of a service that may keep so much; never less than is usual, since it may once have. Raises `CollaError("bad_volume_data")`."""
+    """Decompress, decode and validate an untrusted snapshot index.
+
+    Args:
+        volume_bytes_max: The volume's size limit, which bounds the number of blocks. The default limit
+            applies if it is larger, because the limit may have been lowered since the snapshot.
+
+    Raises:
+        CollaError: `bad_data` if the index is invalid or too large, or `format_too_new`.
+    """
     try:
         plain = _expanded(packed, INDEX_BYTES_MAX)
         header = msgspec.msgpack.decode(plain, type=FormatHeader)
@@ -116,19 +145,19 @@ def decode_index(packed: bytes, kept_bytes_max: int = 0) -> Index:
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
             raise unsound("they are more than `size` in [volume] allows")
         if len(outline.secrets) > SECRETS_BYTES_MAX:
-            raise unsound("their secrets are too long")
+            raise unsound("the snapshot's secrets are too large")
         entries = tuple(Listed(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
         index = Index(outline.packs, entries, _SECRETS.decode(outline.secrets))
     except (zstandard.ZstdError, *UNDECODABLE) as error:
-        raise unsound(f"their index is malformed ({error})") from None
+        raise unsound(f"the snapshot index is malformed ({error})") from None
     if any(block.pack >= len(index.packs) for block in _blocks(index)):
-        raise unsound("their index names a pack that it has not")
+        raise unsound("the snapshot index refers to a pack that it does not list")
     return index
 
 
 def _expanded(packed: bytes, bytes_max: int) -> bytes:
     if not 0 <= zstandard.frame_content_size(packed) <= bytes_max:
-        raise unsound("a part is longer than it may be")
+        raise unsound("a compressed part exceeds its size limit")
     return zstandard.decompress(packed)
 
 
@@ -137,7 +166,14 @@ def _blocks(index: Index) -> Iterator[Block]:
 
 
 def reusable(before: Index, held: Collection[ObjectId]) -> dict[bytes, tuple[Pack, Block]]:
-    """The blocks of those packs that are `held` by somebody, and of which half is still of use."""
+    """Find the blocks of the previous snapshot that the next one may reference instead of storing again.
+
+    A pack qualifies if it is in `stored` and `previous` references at least half of its bytes. At most
+    `REUSED_MAX` packs are used, and small packs are skipped when there are more than `SMALL_MAX` of them.
+
+    Returns:
+        Block hash -> (pack, location in the pack). A block covers up to 64 KiB of a file.
+    """
     blocks = {block.hash: block for block in _blocks(before)}
     used: Counter[Pack] = Counter()
     for block in blocks.values():
@@ -155,7 +191,10 @@ def reusable(before: Index, held: Collection[ObjectId]) -> dict[bytes, tuple[Pac
 
 
 class Packing:
-    """Makes one index. Each pack is written to the file `scratch`, of which `store` makes an object."""
+    """Splits a volume's contents into deduplicated, encrypted packs and builds one snapshot index.
+
+    Each pack is written to the file `scratch`, which the callback `store` turns into an object.
+    """
 
     def __init__(
         self,
@@ -167,7 +206,7 @@ class Packing:
         self._compress = zstandard.ZstdCompressor(level=3).compress
         self._numbers: dict[bytes, int] = {}
         self._packs: dict[bytes, Pack] = {}
-        """Both by the pack's key, which it has before it has a name."""
+        """Both maps use the pack's encryption key, because its object ID is not known until it is stored."""
         self._known: dict[bytes, Block] = {}
         self._entries: list[Listed] = []
         self._file_bytes = 0
@@ -176,7 +215,11 @@ class Packing:
         self._begin_pack()
 
     async def run(self, tree: Tree, size_bytes: int) -> Index:
-        """Of a state of about that size. Raises `CollaError`: `bad_volume_data`, `disk_full`, and as `store`."""
+        """Store `tree`, whose approximate size is `size_bytes`, as packs and return the index.
+
+        Raises:
+            CollaError: `bad_data`, `disk_full`, or an error of the `store` callback.
+        """
         async for portion in portions(tree):
             await asyncio.to_thread(self._take, portion)
             if self._offset >= max(PACK_BYTES, size_bytes // NEW_MAX):
@@ -243,7 +286,7 @@ class Packing:
 
 
 class Unpacking:
-    """Reads the state of an index whose packs are in this store."""
+    """Reads a snapshot's contents, given its index and an object store that has all of its packs."""
 
     def __init__(self, index: Index, objects: ObjectStore) -> None:
         self._index, self._objects = index, objects
@@ -251,12 +294,16 @@ class Unpacking:
         self._chunks: dict[bytes, bytes] = {}
 
     async def tree(self) -> AsyncIterator[Change]:
-        """Raises `CollaError`: `bad_volume_data`, and as `ObjectStore.read_chunk`."""
+        """Yield the snapshot's entries and pages, verifying each block.
+
+        Raises:
+            CollaError: `bad_data`, or an error of `ObjectStore.read_chunk`.
+        """
         try:
             for listed in self._index.entries:
                 entry = changes.decode(listed.entry)
                 if not isinstance(entry, Entry):
-                    raise unsound("their index lists what is no file")
+                    raise unsound("the snapshot index contains an invalid entry")
                 yield entry
                 for number, block in listed.blocks.items():
                     yield Pages(entry.path, number * (BLOCK_BYTES // PAGE_BYTES), await self._content(block))
@@ -268,7 +315,7 @@ class Unpacking:
         if pack.object not in self._layouts:
             manifest = await self._objects.manifest(pack.object)
             if not isinstance(manifest, FileManifest):
-                raise unsound("a pack is a folder")
+                raise unsound("a pack is a directory object instead of a file")
             self._layouts[pack.object] = (
                 manifest.chunks,
                 [0, *accumulate(one.size for one in manifest.chunks)],
@@ -280,7 +327,7 @@ class Unpacking:
             at += 1
         content = _expanded(ContentCipher(pack.key).open(block.place, False, sealed), BLOCK_BYTES)
         if digest(content)[:HASH_BYTES] != block.hash:
-            raise unsound("a block is not what their index says")
+            raise unsound("a block does not match its hash in the snapshot index")
         return content
 
     async def _chunk(self, chunk: Chunk) -> bytes:

@@ -1,6 +1,8 @@
-"""A whole state as a stream: parents first, each file followed by its pages in order, pages of zeros perhaps left out.
+"""A volume's full contents as a stream of changes.
 
-Whoever may run a service can have made one, so nothing is written from a stream that `portions` has not checked.
+Parents come first, and each file is followed by its pages in order. All-zero pages may be omitted. Any node
+that may run the service can have produced a stream, so nothing is written from one until `validated_batches`
+has checked it.
 """
 
 from __future__ import annotations
@@ -21,25 +23,29 @@ from colla.environments.bridge.changes import (
 from colla.model.errors import CollaError
 
 PORTION_BYTES: Final = 1 << 20
-"""About so much is handed to a thread, or sent, at a time."""
+"""The approximate size of a batch that is passed to a thread or sent to a peer."""
 CHANGE_BYTES: Final = 256
-"""What a change counts beside its name and content."""
+"""The size that each change counts for in addition to its path and content."""
 
 Tree: TypeAlias = AsyncIterable[Change]
 Portion: TypeAlias = list[Entry | Pages]
 
 
 def unsound(what: str) -> CollaError:
-    """A state that is none (`bad_volume_data`)."""
+    """Build the `bad_data` error for volume contents that are invalid."""
     return CollaError(
         "bad_volume_data",
-        f"These data cannot be used: {what}.",
-        "Choose another state: `colla snapshot ls` lists them.",
+        f"The volume data cannot be used: {what}.",
+        "Choose another snapshot. Run `colla snapshot ls` to list them.",
     )
 
 
 async def portions(tree: Tree) -> AsyncIterator[Portion]:
-    """The same changes. Raises `CollaError("bad_volume_data")` at the first that breaks the order, or lies below a link."""
+    """Validate a stream of volume contents and yield it in batches of about `BATCH_BYTES`.
+
+    Raises:
+        CollaError: `bad_data` at the first change that is out of order or whose parent is not a directory.
+    """
     kinds = {b"": FOLDER}
     last, reached = Entry(b"", FOLDER), 0
     portion: Portion = []
@@ -48,18 +54,18 @@ async def portions(tree: Tree) -> AsyncIterator[Portion]:
         if isinstance(change, Entry):
             placed = is_path(change.path) and kinds.get(change.path.rpartition(b"/")[0]) == FOLDER
             if not placed or change.path in kinds or len(kinds) > ENTRIES_MAX:
-                raise unsound(f"{change.path.decode(errors='replace')!r} is out of place")
+                raise unsound(f"{change.path.decode(errors='replace')!r} is an invalid, duplicate or misplaced entry")
             kinds[change.path], last, reached = change.kind, change, 0
             size += len(change.target)
         elif isinstance(change, Pages) and (change.path, FILE) == (last.path, last.kind):
             start = change.first * PAGE_BYTES
             end = start + len(change.data)
             if not reached <= start < end <= last.size or (end % PAGE_BYTES and end != last.size):
-                raise unsound("content does not fit its file")
+                raise unsound("file data is out of order or exceeds the file's size")
             reached = end
             size += len(change.data)
         else:
-            raise unsound("content belongs to no file")
+            raise unsound("file data does not follow its file entry")
         portion.append(change)
         size += CHANGE_BYTES + len(change.path)
         if size >= PORTION_BYTES:
@@ -70,7 +76,7 @@ async def portions(tree: Tree) -> AsyncIterator[Portion]:
 
 
 async def checked(tree: Tree) -> AsyncIterator[Change]:
-    """As `portions`, one by one."""
+    """Validate a stream of volume contents like `validated_batches`, but yield the changes one by one."""
     async for portion in portions(tree):
         for change in portion:
             yield change

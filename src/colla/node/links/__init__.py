@@ -1,12 +1,13 @@
-"""Encrypted links between nodes: what a node expects of them, whoever provides them (iroh, or a twin in memory for tests).
+"""The interface for encrypted links between nodes, implemented over iroh (QUIC) and in memory for tests.
 
-Links carry *frames* (byte strings, in order and reliable while the link lives, or datagrams that may be
-lost) and *streams* (two-way byte streams for bulk). A peer is a node id: whoever provides the links has
-proved that the other end holds that key. Nothing here knows what the bytes mean.
+A link carries *frames* and *streams*. A frame is a byte string that is delivered reliably and in order while
+the link is up, or sent as a datagram that may be lost. A stream is a bidirectional byte stream for bulk data.
+A peer is identified by its node ID, and the implementation has verified that the peer holds that key. This
+layer does not interpret the bytes.
 
-Delivery is at most once: frames under way when a link breaks are lost, and whoever needs them sends them
-again. A link that died silently is not noticed here in useful time; heartbeats above notice, and then call
-`close_link` before they dial again.
+Delivery is at most once: frames in flight are lost when a link breaks, and the caller must resend them. This
+layer does not detect a silently dead link in time. Heartbeats in the layer above do, and that layer calls
+`close_link` before it dials again.
 """
 
 from __future__ import annotations
@@ -19,24 +20,27 @@ import msgspec
 from colla.model.ids import NodeId
 
 FRAME_BYTES_MAX = 256 * 1024
-"""The longest frame, in bytes; longer ones are never sent and get their sender dropped."""
+"""The maximum frame size. Larger frames are never sent, and a peer that sends one is disconnected."""
 
 DIAL_TIMEOUT_S = 5.0
-"""How long dialling may take by default; iroh itself would try a dead address for 30 s."""
+"""The default dial timeout. iroh alone would try a dead address for 30 s."""
 
 RELAY_PREFIX = "relay:"
-"""Marks an address that is the URL of a relay, as in `relay:http://192.0.2.7:3340`."""
+"""The prefix of an address that is a relay URL, as in `relay:http://192.0.2.7:3340`."""
 
 
 class LinkError(ConnectionError):
-    """A stream could not be opened, or ended before its data was delivered. `str()` says why."""
+    """A stream could not be opened, or it ended before its data was delivered.
+
+    The message gives the reason.
+    """
 
 
 class PathInfo(msgspec.Struct, frozen=True):
-    """The way that a link's packets take now."""
+    """The network path that a link currently uses."""
 
     direct: bool
-    """False when a relay carries them."""
+    """False if the packets go through a relay."""
     address: str
     """`ip:port`, or `relay:URL`."""
     rtt_ms: int
@@ -44,7 +48,7 @@ class PathInfo(msgspec.Struct, frozen=True):
 
 
 class LinkCounters(msgspec.Struct):
-    """What went through all links since the start of the process. Bytes are of frames, without overhead."""
+    """Traffic counters for all links since the process started. Byte counts exclude protocol overhead."""
 
     frames_in: int = 0
     frames_out: int = 0
@@ -58,128 +62,145 @@ class LinkCounters(msgspec.Struct):
     links_closed: int = 0
     dials_failed: int = 0
     drops: dict[str, int] = {}
-    """Frames, links and streams refused or lost, by reason (`queue_full`, `unreachable`, `malformed`, …): words in the code."""
+    """Counts of rejected or lost frames, links and streams by reason code, such as `queue_full` or
+    `malformed`.
+    """
 
     def drop(self, reason: str, count: int = 1) -> None:
-        """Count something refused or lost."""
+        """Count frames, links or streams that were rejected or lost for `reason`."""
         if count:
             self.drops[reason] = self.drops.get(reason, 0) + count
 
 
 class LinkStream(Protocol):
-    """One two-way byte stream. Whoever holds it must `finish` and read to the end, or `abort`."""
+    """A bidirectional byte stream to a peer.
+
+    Its owner must either `finish` it and read to the end, or `abort` it.
+    """
 
     async def read(self, at_most: int) -> bytes:
-        """The next bytes, at most `at_most`; `b""` once the peer finished. Raises `LinkError`."""
+        """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         ...
 
     async def write(self, data: bytes) -> None:
-        """Send `data`; returns when it is on its way, so a slow peer slows the caller. Raises `LinkError`."""
+        """Send `data`, waiting while the peer is slow to accept it (backpressure). Raises `LinkError`."""
         ...
 
     async def finish(self) -> None:
-        """End my direction and wait until the peer has everything. Raises `LinkError`."""
+        """Close the sending direction and wait until the peer has received everything. Raises `LinkError`."""
         ...
 
     async def abort(self) -> None:
-        """Give up both directions at once. Never raises; further calls do nothing."""
+        """Close both directions immediately. This never raises and is idempotent."""
         ...
 
 
 class LinkEvents(Protocol):
-    """What links report. Called on the loop; implementations never block and never raise."""
+    """Callbacks for link events. They run on the event loop and must neither block nor raise."""
 
     def link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """A link to `peer` is up; `addresses` is where the peer is seen now, the path in use first."""
+        """Handle a new link to `peer`.
+
+        `addresses` lists the peer's current addresses, the one in use first.
+        """
         ...
 
     def link_closed(self, peer: NodeId, reason: str) -> None:
-        """The link is gone. Called exactly once for each `link_opened`, before any further one."""
+        """Handle the end of a link. This is called exactly once per `on_link_opened`, before the next one."""
         ...
 
     def frame_received(self, peer: NodeId, frame: bytes) -> None:
-        """One whole frame from `peer`, who may not be accepted yet."""
+        """Handle one complete frame from `peer`, which may not be accepted as a member yet."""
         ...
 
     def dial_slow(self, peer: NodeId) -> None:
-        """A dial has not got through at once; if the peer dialled too, routers on both sides would let it."""
+        """Handle a dial that did not connect quickly.
+
+        If the peer dials back, NAT hole punching may succeed.
+        """
         ...
 
     def addresses_changed(self) -> None:
-        """`my_addresses` or `reachable` says something new."""
+        """Handle a change in the result of `Links.my_addresses` or `Links.is_reachable`."""
         ...
 
     def stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
-        """An accepted peer opened a stream of this kind. The callee owns it from here on."""
+        """Handle a stream that an accepted peer opened. The callee takes ownership of the stream."""
         ...
 
 
 class Links(Protocol):
-    """The links of one node: at most one per peer, opened when needed."""
+    """A node's connections to its peers: at most one link per peer, opened on demand."""
 
     node_id: NodeId
     port: int
 
     def send(self, peer: NodeId, frame: bytes, *, datagram: bool) -> None:
-        """Queue one frame. Never blocks, never raises.
+        """Queue one frame for `peer`. This never blocks or raises.
 
-        Dials the peer's last known addresses when no link is up. Frames that find no room in the peer's
-        queue or no link are dropped and counted. With `datagram` the frame may be lost on its way, but never
-        waits behind others; one too large for a datagram goes the reliable way.
+        If no link is up, the peer's last known addresses are dialed. A frame is dropped and counted if the
+        peer's queue is full or no link can be opened.
+
+        Args:
+            datagram: Send the frame unreliably, without waiting behind other frames. A frame that is too
+                large for a datagram is sent reliably instead.
         """
         ...
 
     def note_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Remember where `peer` may be reached: `ip:port`, `dns-name:port` or `relay:URL`. Newest first."""
+        """Remember addresses of `peer`, newest first. Each is `ip:port`, `dns-name:port` or `relay:URL`."""
         ...
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:
-        """Try these and all known addresses at once. True when a link is up within `timeout_s`."""
+        """Dial `addresses` and all known addresses of `peer` at once. Return whether a link is up in time."""
         ...
 
     async def open_stream(self, peer: NodeId, kind: str) -> LinkStream:
-        """Open a bulk stream, dialling first when needed. Raises `LinkError`."""
+        """Open a bulk stream of type `kind` to `peer`, dialing first if needed. Raises `LinkError`."""
         ...
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
-        """Whether `peer` may use this node freely. Until then it gets little room and little time."""
+        """Set whether `peer` is trusted.
+
+        The link to a peer that is not accepted has strict size and time limits.
+        """
         ...
 
     def close_link(self, peer: NodeId, reason: str) -> None:
-        """End the link or the dial under way; frames queued before are sent first. The peer sees `reason`.
+        """Close the link to `peer` after sending the queued frames, or cancel the dial in progress.
 
-        `link_closed` is called before this returns.
+        The peer receives `reason`. `on_link_closed` is called before this method returns.
         """
         ...
 
     def my_addresses(self) -> tuple[str, ...]:
-        """Where other nodes may reach this one, best guesses first."""
+        """Return the addresses at which other nodes may reach this node, most promising first."""
         ...
 
     def reachable(self) -> bool:
-        """Whether anybody gets through to this node unasked, as far as is known."""
+        """Return whether this node is known to accept unsolicited connections from the Internet."""
         ...
 
     def unreached(self) -> tuple[NodeId, ...]:
-        """The peers without a link to which the last dial failed."""
+        """Return the peers that have no link and whose last dial failed."""
         ...
 
     def path(self, peer: NodeId) -> PathInfo | None:
-        """The path that the link to `peer` uses now; None when there is no link."""
+        """Return the network path that the link to `peer` currently uses, or None if there is no link."""
         ...
 
     def counters(self) -> LinkCounters:
-        """A snapshot of the counters."""
+        """Return a copy of the current traffic counters."""
         ...
 
     def close_idle(self, keep: Collection[NodeId]) -> None:
-        """Close the links unused for a while, except those to `keep`."""
+        """Close the links that have been idle for a while, except those to the peers in `keep`."""
         ...
 
     async def close(self) -> None:
-        """Send what is queued (for a second at most) and close every link.
+        """Send queued frames for at most one second, then close every link.
 
-        The port is free afterwards, except that a dial under way may hold it for some seconds or until the
-        process ends.
+        This frees the port, although a dial in progress may hold it for a few seconds or until the process
+        exits.
         """
         ...

@@ -1,7 +1,7 @@
-"""The text forms of addresses: reading them, resolving names, finding this computer's own.
+"""Parses and resolves node addresses, and finds this node's own IP addresses.
 
 An address is `ip:port`, `[ipv6]:port`, `dns-name:port` or `relay:URL`. Addresses come from other nodes and
-from people, so reading them never raises: what cannot be used is left out.
+from users, so parsing never raises. Unusable addresses are skipped.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from colla.access.outgoing import is_outside, own_networks
 from colla.node.links import RELAY_PREFIX
 
 ADDRESSES_MAX = 32
-"""How many addresses of one peer are remembered and dialled."""
+"""How many addresses are remembered and dialed per peer."""
 ADDRESS_CHARS_MAX = 300
 RESOLVE_TIMEOUT_S = 2.0
-"""How long one DNS name may take; numeric addresses never wait for names."""
+"""The timeout for resolving one DNS name. Dialing numeric addresses never waits for DNS."""
 INNER_INTERFACES = (
     "br-",
     "cni",
@@ -36,11 +36,11 @@ INNER_INTERFACES = (
     "virbr",
     "vmnet",
 )
-"""Prefixes of interfaces that lead only to containers and virtual machines of the same computer."""
+"""Name prefixes of network interfaces that lead only to local containers and virtual machines."""
 
 
 class Targets(msgspec.Struct, frozen=True):
-    """Addresses sorted by what must be done with them."""
+    """A peer's addresses, grouped into numeric addresses, DNS names with ports, and relay URLs."""
 
     numeric: tuple[str, ...] = ()
     names: tuple[tuple[str, int], ...] = ()
@@ -48,12 +48,12 @@ class Targets(msgspec.Struct, frozen=True):
 
 
 def join(ip: str, port: int) -> str:
-    """`ip:port`, with brackets around IPv6."""
+    """Return `ip:port`, with brackets around an IPv6 address."""
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
 
 def sort_targets(addresses: Iterable[str]) -> Targets:
-    """Sort addresses into numeric ones, names to be resolved and relays; unusable ones are left out."""
+    """Group addresses into numeric addresses, DNS names and relays, skipping unusable ones."""
     numeric: dict[str, None] = {}
     names: dict[tuple[str, int], None] = {}
     relays: dict[str, None] = {}
@@ -78,20 +78,20 @@ def sort_targets(addresses: Iterable[str]) -> Targets:
 
 
 def with_port(text: str, port: int) -> str:
-    """`name:port` of what an owner wrote; `port` where they named none."""
+    """Return a user-supplied address as `host:port`, adding `port` if it has none."""
     name = text.strip()
     bare = name.removeprefix("[").removesuffix("]")
     return name if _usable_ip(bare) is None and _split(name) is not None else join(bare, port)
 
 
 def host_names(addresses: Iterable[str]) -> tuple[str, ...]:
-    """The IP addresses and DNS names alone, relays left out."""
+    """Return the distinct IP addresses and DNS names in `addresses`, without ports or relays."""
     parts = (_split(address) for address in addresses if not address.startswith(RELAY_PREFIX))
     return tuple(dict.fromkeys(part[0] for part in parts if part is not None))
 
 
 def is_public(ip: str) -> bool:
-    """Whether this is an IP address of the whole Internet."""
+    """Return whether `ip` is a valid, globally routable IP address."""
     try:
         return ipaddress.ip_address(ip).is_global
     except ValueError:
@@ -99,7 +99,7 @@ def is_public(ip: str) -> bool:
 
 
 def relay_url(text: str) -> str | None:
-    """The relay's URL in one spelling (`http://192.0.2.7:3340/`), or None when it is no such URL."""
+    """Return a relay URL in canonical form, such as `http://192.0.2.7:3340/`, or None if it is invalid."""
     try:
         parts = urlsplit(text.strip())
         port = parts.port
@@ -113,10 +113,10 @@ def relay_url(text: str) -> str | None:
 
 
 async def relay_outside(text: str) -> str | None:
-    """The URL by which a relay is asked that somebody else named; None unless it is on the Internet, and in no network of ours.
+    """Return a safe URL for an untrusted relay, or None unless it is public and outside this node's networks.
 
-    It has the address that was judged in place of a name, which could have another one a moment later. With `https` the
-    name stays: the certificate is for it.
+    For `http`, the host name is replaced by the checked IP address, to prevent DNS rebinding. For `https`,
+    the name is preserved because the certificate is issued for it.
     """
     url = relay_url(text)
     if url is None:
@@ -126,12 +126,12 @@ async def relay_outside(text: str) -> str | None:
     own = await asyncio.to_thread(own_networks)
     if not found or not all(is_outside(ip, own) for ip in host_names(found)):
         return None
-    # All nodes choose the same, and IPv4 where there is any: digits sort before the bracket.
+    # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
     return url if parts.scheme == "https" else relay_url(f"http://{min(found)}")
 
 
 async def resolve(host: str, port: int) -> tuple[str, ...]:
-    """The numeric addresses behind a DNS name, by the loop's resolver; empty when there are none in time."""
+    """Resolve a DNS name to `ip:port` addresses. The result is empty on failure or timeout."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
@@ -143,10 +143,10 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
 
 
 def own_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """This computer's addresses as (reachable by others, not to be told to others).
+    """Return this node's IP addresses as (addresses to advertise, addresses of virtual interfaces).
 
-    The second list holds addresses of interfaces that lead only inside this computer. Loopback, link-local
-    addresses and interfaces that are down are in neither.
+    The second group leads only to local containers and virtual machines. Loopback addresses, IPv6 link-local
+    addresses and interfaces that are down are excluded from both.
     """
     up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
     reachable: dict[str, None] = {}
@@ -176,7 +176,7 @@ def _split(address: str) -> tuple[str, int] | None:
 
 
 def _usable_ip(text: str) -> str | None:
-    """`text` as an address in its usual spelling, or None when it is none that can be dialled."""
+    """Return `text` as a canonical IP address, or None if it is not one that can be dialed."""
     try:
         ip = ipaddress.ip_address(text)
     except ValueError:
@@ -184,7 +184,7 @@ def _usable_ip(text: str) -> str | None:
     if isinstance(ip, ipaddress.IPv6Address):
         if ip.ipv4_mapped is not None:
             return str(ip.ipv4_mapped)
-        # A link-local IPv6 address means nothing without the interface it belongs to.
+        # A link-local IPv6 address is meaningless without its interface.
         if ip.is_link_local or ip.scope_id:
             return None
     if ip.is_multicast or ip.is_unspecified:

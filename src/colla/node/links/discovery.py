@@ -1,9 +1,9 @@
-"""Finding the group's other nodes on the same network by multicast DNS, also without Internet.
+"""Discovers the group's other nodes on the LAN with multicast DNS, which works without Internet access.
 
-Announces a `_colla._udp` service under a random name, with the node's id and addresses sealed under the group's id, and
-reports the announcements that it can open. Who does not know that id sees neither which node this is nor which belong together,
-and cannot make anybody dial elsewhere. What is heard is only a hint where to dial: the link proves who is there. A
-network without multicast is no error; then nobody is found.
+Each node announces a `_colla._udp` service under a random name, with its ID and addresses encrypted under the
+group ID. Without the group ID, an observer cannot identify a node, tell which nodes belong together, or
+redirect a dial. An announcement is only a hint about where to dial: the link authenticates the peer. A
+network without multicast is not an error, but no nodes are found there.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ logger = logging.getLogger("colla.discovery")
 SERVICE_TYPE = "_colla._udp.local."
 SALT_BYTES = 16
 IPS_MAX = 8
-"""So many fit into one entry of a TXT record, which has 255 bytes."""
+"""How many IP addresses fit into one 255-byte entry of a TXT record."""
 START_TIMEOUT_S = 5.0
 RESOLVE_TIMEOUT_S = 3.0
 RESOLVING_MAX = 32
-"""Announcements looked at at once; further ones are heard again later."""
+"""How many announcements are resolved concurrently. Further ones are picked up when they are repeated."""
 
 
 class _Whereabouts(msgspec.Struct, frozen=True, array_like=True):
@@ -46,14 +46,16 @@ class _Whereabouts(msgspec.Struct, frozen=True, array_like=True):
 
 
 def seal_whereabouts(group: GroupId, node: NodeId, port: int, ips: Sequence[str]) -> bytes:
-    """What is announced: other bytes each time, and noise to who does not know the group's id."""
+    """Encrypt a node's ID and addresses for mDNS, under the group ID and a fresh random salt."""
     salt = secrets.token_bytes(SALT_BYTES)
     packed = tuple(ipaddress.ip_address(ip).packed for ip in ips[:IPS_MAX])
     return salt + _cipher(group, salt).seal(0, True, msgspec.msgpack.encode(_Whereabouts(node, port, packed)))
 
 
 def open_whereabouts(group: GroupId, sealed: bytes) -> tuple[NodeId, tuple[str, ...]] | None:
-    """The node of this group that is announced and its addresses, or None. Anybody on the network may announce anything."""
+    """Decrypt an untrusted mDNS announcement into (node ID, addresses), or None if it is not from
+    this group.
+    """
     try:
         clear = _cipher(group, sealed[:SALT_BYTES]).open(0, True, sealed[SALT_BYTES:])
         said = msgspec.msgpack.decode(clear, type=_Whereabouts)
@@ -68,7 +70,10 @@ def _cipher(group: GroupId, salt: bytes) -> ContentCipher:
 
 
 class Discovery:
-    """Announces one node and calls `found(node_id, addresses)` on the loop for each other one of the group."""
+    """Announces this node over mDNS and calls `on_found(node_id, addresses)` for other nodes of the group.
+
+    The callback runs on the event loop.
+    """
 
     def __init__(
         self,
@@ -79,7 +84,7 @@ class Discovery:
         *,
         only_ip: str | None = None,
     ) -> None:
-        """`only_ip` confines everything to the interface with that address."""
+        """`only_ip` restricts discovery to the network interface with that address."""
         self._group = group
         self._node_id = node_id
         self._port = port
@@ -91,7 +96,7 @@ class Discovery:
         self._resolving = Chores()
 
     async def start(self) -> bool:
-        """Begin to announce and listen. False when the network offers no multicast; never raises."""
+        """Start announcing and listening. Return False instead of raising if multicast is unavailable."""
         self._ips = (self._only_ip,) if self._only_ip else own_ips()[0]
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
@@ -105,13 +110,16 @@ class Discovery:
                 )
                 await announced
         except (OSError, ZeroconfError, TimeoutError) as error:
-            logger.info("no discovery on this network: %s", error or type(error).__name__)
+            logger.info("LAN discovery is unavailable on this network: %s", error or type(error).__name__)
             await self.close()
             return False
         return True
 
     async def refresh(self) -> bool:
-        """Begin anew if this computer's addresses have changed or the last start failed."""
+        """Restart discovery if the local IP addresses changed or the last start failed.
+
+        Return whether it runs.
+        """
         now = (self._only_ip,) if self._only_ip else own_ips()[0]
         if self._zeroconf is not None and now == self._ips:
             return True
@@ -119,7 +127,7 @@ class Discovery:
         return await self.start()
 
     async def close(self) -> None:
-        """Say goodbye to the network and stop; never raises."""
+        """Withdraw the announcement and stop listening. This never raises."""
         zeroconf, self._zeroconf = self._zeroconf, None
         browser, self._browser = self._browser, None
         self._resolving.cancel()
@@ -137,7 +145,7 @@ class Discovery:
         try:
             return AsyncZeroconf(interfaces=InterfaceChoice.All, ip_version=IPVersion.All)
         except OSError:
-            # A computer without IPv6, or with an interface that refuses its multicast.
+            # The host has no IPv6, or an interface refuses IPv6 multicast.
             return AsyncZeroconf(interfaces=InterfaceChoice.All, ip_version=IPVersion.V4Only)
 
     def _announcement(self) -> AsyncServiceInfo:

@@ -1,13 +1,16 @@
-"""Binding an iroh endpoint that talks to nobody but the group, and all else that is peculiar to iroh.
+"""Binds an iroh endpoint that contacts only the group, and holds the workarounds for iroh's quirks.
 
-That is how it is configured: the minimal preset with an empty relay map (the default preset talks to a third party; a
-*disabled* relay mode would refuse relays later), both IP versions on one fixed port. That its errors say nothing
-through `str()`. And one slowness of its Python binding, which copies outgoing bytes one at a time: UniFFI's generated
-`_UniffiRustBufferBuilder.write` assigns byte by byte in a Python loop, which bounds sending to about 4 MB/s. The two
-methods are replaced by a `memmove`, only for versions of iroh that were seen to need it; any other version is left
-alone, slower at worst. A test looks at the original methods and fails once upstream no longer copies byte by byte:
-then `copy_faster` is to be deleted. And that it opens ports at routers by itself: see `leave_routers_alone`. And that its
-objects must not be freed just anywhere: see `free_garbage_apart`.
+The endpoint uses the minimal preset with an empty relay map, and one fixed port for IPv4 and IPv6. The
+default preset would contact a third party, and the *disabled* relay mode would reject relays that are added
+later.
+
+Workarounds:
+- iroh's errors have no useful `str()`. See `describe_error`.
+- UniFFI's generated `_UniffiRustBufferBuilder.write` copies outgoing data byte by byte in Python, which
+  limits sending to about 4 MB/s. `patch_slow_copy` replaces two methods with `memmove`, only in iroh versions
+  that are known to need it. A test fails once upstream is fixed, and the patch should then be deleted.
+- iroh opens router ports on its own. See `disable_iroh_upnp`.
+- Freeing iroh objects during garbage collection can deadlock. See `install_finalizer_thread`.
 """
 
 from __future__ import annotations
@@ -39,11 +42,11 @@ from colla.model.keys import SecretKey
 logger = logging.getLogger("colla.links")
 
 SEARCH_AT, SEARCH_NOWHERE = b"239.255.255.250:1900", b"127.255.255.254:1901"
-"""Where iroh looks for routers, as its library spells it; and a place inside this computer, of as many letters."""
+"""The UPnP discovery address as it appears in iroh's library, and a loopback address of the same length."""
 SLOW_VERSIONS = ("1.2.0",)
 """The versions of `iroh` whose binding copies byte by byte."""
 PORT_TRIES_MAX = 8
-"""How many free ports are tried when any port will do, since another program may take one meanwhile."""
+"""How many ports are tried when any port will do, since another process may take a free one first."""
 _CLOSED_BY_PEER = re.compile(r"^closed by peer: (?P<reason>.*) \(code \d+\)$", re.DOTALL)
 
 _builder: Any = iroh_ffi._UniffiRustBufferBuilder
@@ -64,7 +67,7 @@ def _pack_into(self: Any, size: int, format: str, value: Any) -> None:
 
 
 def copy_faster() -> bool:
-    """Patch the binding when its version is known to need it. Idempotent; returns whether it is patched."""
+    """Patch iroh's byte-by-byte copying if this version needs it, and return whether it does. Idempotent."""
     if version("iroh") not in SLOW_VERSIONS:
         return False
     _builder.write = _write
@@ -74,10 +77,10 @@ def copy_faster() -> bool:
 
 @cache
 def free_garbage_apart() -> None:
-    """Let a thread of its own free those of iroh's objects that the garbage collector finds.
+    """Run the finalizers of garbage-collected iroh objects on a dedicated thread, to avoid a deadlock.
 
-    The collector runs wherever something is allocated, so also where iroh calls back into Python and holds its locks. Freeing a
-    stream takes the lock of its connection: there, the node would hang for good.
+    The garbage collector can run at any allocation, including in iroh's callbacks into Python, where iroh
+    holds its locks. Freeing a stream takes its connection's lock, so freeing it there would hang the node.
     """
     garbage: SimpleQueue[tuple[Callable[[Any], None], Any]] = SimpleQueue()
     collecting = False
@@ -103,10 +106,10 @@ def free_garbage_apart() -> None:
 
 @cache
 def leave_routers_alone() -> None:
-    """Keep iroh from opening ports by UPnP, on Linux.
+    """Prevent iroh from opening router ports through UPnP. This works only on Linux.
 
-    It does so for every endpoint, also on loopback, never takes one back, and its binding has no switch for it (iroh#2871).
-    So the address at which it searches is overwritten, in this process's own copy of the library's constants.
+    iroh opens a port for every endpoint, even on loopback, and never closes it. Its binding has no option for
+    this (iroh#2871), so the UPnP discovery address is overwritten in this process's copy of the library.
     """
     if sys.platform != "linux":
         return
@@ -126,11 +129,14 @@ def leave_routers_alone() -> None:
                 protect(*pages, before)
                 changed = True
     if not changed:
-        logger.warning("iroh could not be kept from asking the router for a port of its own (UPnP)")
+        logger.warning("cannot disable iroh's built-in UPnP; it may open a port on the router")
 
 
 def _places(library: Path, offset: int, length: int) -> list[int]:
-    """Where `SEARCH_AT` stands in that part. The file is read: reading what is loaded would keep all of it in memory."""
+    """Return the offsets of `SSDP_ADDRESS` within one mapped range of the library.
+
+    This searches the file, because searching the loaded mapping would keep all of it in memory.
+    """
     found = []
     with library.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         at = offset - 1
@@ -154,9 +160,16 @@ class _OnePort(iroh.Preset):
 async def bind_endpoint(
     secret: SecretKey, port: int, alpn: bytes, bind_host: str
 ) -> tuple[iroh.Endpoint, int]:
-    """Bind UDP `port` (0: any) on `bind_host` for IPv4 and, where it exists, IPv6. Returns the port too.
+    """Bind an iroh endpoint to a UDP port on `bind_host`, for IPv4 and, if available, IPv6.
 
-    Raises `CollaError` with code `port_in_use` or `cannot_bind`.
+    Args:
+        port: The port number, or 0 for any free port.
+
+    Returns:
+        The endpoint and the port that it is bound to.
+
+    Raises:
+        CollaError: `port_in_use` or `cannot_bind`.
     """
     copy_faster()
     free_garbage_apart()
@@ -170,18 +183,17 @@ async def bind_endpoint(
                 raise CollaError(
                     "cannot_bind",
                     f"Cannot listen on UDP {bind_host}:{chosen}: {error.message().splitlines()[-1].strip()}.",
-                    "Choose an address of this computer, or 0.0.0.0 for all of them.",
+                    "Choose an IP address of this node, or 0.0.0.0 for all of them.",
                 ) from error
     raise CollaError(
         "port_in_use",
         f"UDP port {port or 'any'} on {bind_host} is in use by another program.",
-        "Stop that program (or the other node with the same settings), or choose another port: --port, or `port` in "
-        "settings.toml.",
+        "Stop that program, which may be another colla node, or choose another port with --port or `port` in settings.toml.",
     )
 
 
 async def _bind(secret: SecretKey, port: int, alpn: bytes, bind_host: str) -> iroh.Endpoint:
-    # A node bound to one IPv4 address must not listen to all the world over IPv6.
+    # A node that is bound to one IPv4 address must not listen on all IPv6 addresses.
     inner6 = f"[::]:{port}" if bind_host == "0.0.0.0" else f"[::1]:{port}"
     families = (f"{bind_host}:{port}", inner6) if _has_ipv6() else (f"{bind_host}:{port}",)
     return await iroh.Endpoint.bind(
@@ -213,13 +225,13 @@ def _free_port(bind_host: str) -> int:
             raise CollaError(
                 "cannot_bind",
                 f"Cannot listen on UDP {bind_host}: {errno.errorcode.get(error.errno or 0, error)}.",
-                "Choose an address of this computer, or 0.0.0.0 for all of them.",
+                "Choose an IP address of this node, or 0.0.0.0 for all of them.",
             ) from error
         return int(probe.getsockname()[1])
 
 
 def explain(error: BaseException) -> str:
-    """One line about `error`; iroh's own errors say nothing through `str()`."""
+    """Return a one-line description of `error`, including iroh errors, whose `str()` is not useful."""
     if isinstance(error, iroh.IrohError):
         lines = [line.strip() for line in error.message().splitlines() if line.strip()]
         return f"{error.kind().name.lower()}: {lines[-1] if lines else 'no reason given'}"
@@ -227,6 +239,8 @@ def explain(error: BaseException) -> str:
 
 
 def closing_reason(text: str) -> str:
-    """The reason that the peer gave, out of iroh's description of how a connection ended."""
+    """Extract the peer's reason from iroh's description of a closed connection, or return `text`
+    unchanged.
+    """
     found = _CLOSED_BY_PEER.match(text)
     return found["reason"] if found else text

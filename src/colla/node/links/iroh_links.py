@@ -1,8 +1,12 @@
-"""The links of a real node, over iroh: one connection per peer, opened when needed, agreed on by both.
+"""Implements `Links` over iroh (QUIC), with one connection per peer that is opened on demand.
 
-Owns the endpoint (and so the UDP port), what is known about each peer, the bounds on strangers and the relays in use.
-Invariants: at most one link per peer; `link_opened` and `link_closed` alternate for each peer; a frame queued is sent
-on the link that is up next, or dropped and counted; nobody who connects and says nothing keeps members out.
+This module owns the endpoint and its UDP port, the per-peer state, the limits on untrusted peers, and the
+relays in use.
+
+Invariants:
+- There is at most one link per peer, and `on_link_opened` and `on_link_closed` alternate for each peer.
+- A queued frame is either sent on the next link or dropped and counted.
+- Clients that connect and stay silent cannot lock members out.
 """
 
 from __future__ import annotations
@@ -50,29 +54,33 @@ logger = logging.getLogger("colla.links")
 
 PEERS_MAX = 10_000
 REDIAL_PAUSE_S = 1.0
-"""After a failed dial, `send` does not dial the same peer again for this long; `dial` always may."""
+"""After a failed dial, `send` waits this long before dialing the peer again. `dial` is not limited."""
 DUPLICATE_WAIT_S = 1.0
-"""How long the link that made mine a duplicate may take to show up here before I insist on mine."""
+"""After the peer rejects a connection as a duplicate, how long to wait for the other link before forcing this
+one.
+"""
 SLOW_DIAL_S = 0.3
-"""A dial that takes longer waits for a router, perhaps."""
+"""A dial that takes longer than this may be blocked by a NAT."""
 ROUTER_FORGETS_S = 300.0
-"""Routers let in packets from where packets went less than so long ago; most forget sooner."""
+"""How long a NAT may admit packets from an address after a packet was sent there. Most expire sooner."""
 HEARSAY_S = 60.0
-"""In such a time `ADDRESSES_MAX` new addresses of one peer are taken on anybody's word: nobody searches a network through us."""
+"""At most `ADDRESSES_MAX` unverified new addresses per peer are accepted in this window, so that nobody can
+use this node to scan a network.
+"""
 OTHER_RELAYS_MAX = 2
-"""Of the relays that a peer names and this node does not use, so many are asked in one dial."""
+"""How many of a peer's relays that this node does not use are tried in one dial."""
 LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
-"""Datagrams kept while a link is being opened; older ones are stale anyway."""
+"""How many datagrams are buffered while a link is being opened. Older ones are stale anyway."""
 ABANDONED, NOT_ACCEPTED, TOO_MUCH = 3, 4, 5
-"""Codes with which connections are closed, beside those of `link`; abandoned: it turned out not to be needed."""
+"""Connection close codes, in addition to those in `link.py`. `ABANDONED` means that it was not needed."""
 HANDSHAKES_MAX = 256
-"""Incoming connections that have not yet been answered."""
+"""The limit on incoming connections whose handshake is still in progress."""
 HANDSHAKES_PER_ADDRESS_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
 RELAYED = "relay"
-"""Stands for the address of whoever comes through a relay."""
+"""The placeholder origin of connections that arrive through a relay."""
 INCARNATION_BYTES = 8
 _HELLO = struct.Struct(f"!5s{INCARNATION_BYTES}s{INCARNATION_BYTES}sQ?")
 SEEN_BYTES_MAX = 64
@@ -81,14 +89,15 @@ _MAGIC = b"colla"
 HELLO_BYTES = _HELLO.size
 REPLY_BYTES = _REPLY.size
 NOBODY = bytes(INCARNATION_BYTES)
-"""The incarnation of a peer never met."""
+"""The incarnation of a peer that has never been connected."""
 
 
-# -- agreeing on one link ---------------------------------------------------------------------------------------
+# -- link negotiation
+# -------------------------------------------------------------------------------------------
 
 
 class Verdict(enum.Enum):
-    """What the one who was dialled makes of the connection."""
+    """The dialed node's decision on whether to use an incoming connection as the link."""
 
     GRANTED = 1
     DUPLICATE = 2
@@ -96,7 +105,11 @@ class Verdict(enum.Enum):
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The dialler's first bytes. `serial` is granted by it when it is the arbiter, else the last it knew."""
+    """The first message on a new connection, sent by the dialing node.
+
+    `serial` is the newly granted link number if the sender is the arbiter, and otherwise the last number that
+    it knew.
+    """
 
     incarnation: bytes
     known_incarnation: bytes
@@ -104,11 +117,15 @@ class Hello(msgspec.Struct, frozen=True):
     forced: bool
 
     def encode(self) -> bytes:
+        """Return the fixed-size wire encoding."""
         return _HELLO.pack(_MAGIC, self.incarnation, self.known_incarnation, self.serial, self.forced)
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The answer to a hello. `seen` is the `ip:port` at which the dialler is seen, empty through a relay."""
+    """The response to a `LinkHello`.
+
+    `observed_address` is the dialer's `ip:port`, or empty if it is relayed.
+    """
 
     verdict: Verdict
     incarnation: bytes
@@ -116,40 +133,42 @@ class Reply(msgspec.Struct, frozen=True):
     seen: str = ""
 
     def encode(self) -> bytes:
+        """Return the fixed-size wire encoding."""
         seen = self.seen.encode()
-        # An address that does not fit is not told, rather than cut.
+        # An address that does not fit is omitted instead of truncated.
         fitting = seen if len(seen) <= SEEN_BYTES_MAX else b""
         return _REPLY.pack(self.verdict.value, self.incarnation, self.serial, fitting)
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Raises `ValueError` when these are not the first bytes of a link."""
+    """Decode a `LinkHello`. Raises `ValueError` if `data` is not one."""
     if len(data) != HELLO_BYTES:
-        raise ValueError("a hello of the wrong length")
+        raise ValueError("the hello message has the wrong length")
     magic, incarnation, known_incarnation, serial, forced = _HELLO.unpack(data)
     if magic != _MAGIC:
-        raise ValueError("not a hello")
+        raise ValueError("the first message is not a colla hello")
     return Hello(incarnation, known_incarnation, serial, forced)
 
 
 def decode_reply(data: bytes) -> Reply:
-    """Raises `ValueError` when these bytes are no reply to a hello."""
+    """Decode a `LinkReply`. Raises `ValueError` if `data` is not one."""
     if len(data) != REPLY_BYTES:
-        raise ValueError("a reply of the wrong length")
+        raise ValueError("the reply has the wrong length")
     verdict, incarnation, serial, seen = _REPLY.unpack(data)
     return Reply(Verdict(verdict), incarnation, serial, seen.rstrip(b"\0").decode("ascii"))
 
 
 class Agreement:
-    """How two nodes agree on exactly one link, whoever dialled, and notice each other's restarts: what one knows about one peer.
+    """The state machine with which this node and one peer agree on exactly one link. It performs no I/O.
 
-    Two connections arise when both dial at once, when one side lost a link that the other still believes in, and when
-    a node restarted. The node with the lower id is the pair's *arbiter*: it numbers the links that it grants, and
-    both keep the one with the highest number (`serial` is that of the newest known). A dialler says in its hello what
-    it knows, so that the arbiter can tell "you could not know yet" (keep the link granted) from "you lost it" (grant
-    the new one). Each process start draws a random *incarnation*; another incarnation always wins over a link to an
-    earlier one. A link granted is never closed in favour of one dialled at the same time, so no queued frame is lost.
-    Pure.
+    Duplicate connections arise when both nodes dial at once, when only one side has noticed a lost link, and
+    after a restart. The node with the lower ID is the *arbiter*. It numbers the links that it grants, and
+    both sides use the link with the highest number. `serial` is the highest number known.
+
+    The dialer's hello states the last link that it knew. From that, the arbiter can tell whether the dialer
+    has not yet seen the granted link (keep it) or has lost it (grant the new one). Each process start draws a
+    random *incarnation*, and a link to a new incarnation always replaces a link to an old one. A granted link
+    is never closed in favor of a simultaneous dial, so no queued frame is lost.
     """
 
     __slots__ = ("_incarnation", "_next_serial", "_offered", "arbiter", "peer_incarnation", "serial", "up")
@@ -157,7 +176,7 @@ class Agreement:
     def __init__(
         self, my_id: bytes, peer_id: bytes, incarnation: bytes, next_serial: Callable[[], int]
     ) -> None:
-        """`next_serial` never repeats or decreases within `incarnation`, whatever peer it is asked for."""
+        """`next_serial` must return strictly increasing numbers within `incarnation`, across all peers."""
         self.arbiter = my_id < peer_id
         self._incarnation = incarnation
         self._next_serial = next_serial
@@ -167,26 +186,31 @@ class Agreement:
         self.up = False
 
     def hello(self, *, forced: bool) -> Hello:
-        """What to say first on a connection that this node dialled."""
+        """Return the first message for a connection that this node dialed.
+
+        `forced` overrides the duplicate check.
+        """
         if self.arbiter:
             self.serial = self._offered = self._next_serial()
         return Hello(self._incarnation, self.peer_incarnation, self.serial, forced)
 
     def withdraw(self) -> None:
-        """The dial that `hello` was for has failed."""
+        """Withdraw the link offered by `make_hello`, because the dial failed."""
         self._offered = 0
 
     def answer(self, hello: Hello) -> Reply:
-        """Decide about a connection that the peer dialled. A granted one is the link from now on."""
+        """Decide on a connection that the peer dialed. If the reply grants it, it becomes the link."""
         return self._grant(hello) if self.arbiter else self._obey(hello)
 
     def concluded(self, reply: Reply) -> bool:
-        """The peer answered this node's hello: whether that connection is the link from now on."""
+        """Process the peer's reply to this node's hello, and return whether that connection becomes
+        the link.
+        """
         if reply.verdict is not Verdict.GRANTED:
             self.withdraw()
             return False
         if self.arbiter:
-            # Nothing offered any more: a newer link was granted on a connection that the peer dialled.
+            # The offer is void: a newer link was granted on a connection that the peer dialed.
             if not self._offered:
                 return False
             self._adopt(reply.incarnation, self._offered)
@@ -197,7 +221,7 @@ class Agreement:
         return True
 
     def lost(self) -> None:
-        """The link is gone."""
+        """Record that the current link has closed."""
         self.up = False
 
     def _grant(self, hello: Hello) -> Reply:
@@ -224,7 +248,7 @@ class Agreement:
 
 
 class Peer:
-    """What this node remembers about one peer, between links and while one is up. Owned by `IrohLinks`."""
+    """The state that `IrohLinks` holds for one peer, whether or not a link is up."""
 
     __slots__ = (
         "accepted",
@@ -255,12 +279,12 @@ class Peer:
         self.agreement = Agreement(my_id, node_id, incarnation, next_serial)
         self.accepted = False
         self.noted = False
-        """Whether somebody above named this peer, so that it is remembered without a link."""
+        """Whether a caller has referred to this peer, so that it is remembered even without a link."""
         self.addresses: tuple[str, ...] = ()
         self.heard_at: list[float] = []
-        """When each of the latest new addresses was taken."""
+        """The event loop times at which recent new addresses were accepted."""
         self.news = asyncio.Event()
-        """Set when an address became known."""
+        """Set when a new address is learned."""
         self.queue = FrameQueue()
         self.datagrams: deque[bytes] = deque(maxlen=DATAGRAMS_WAITING_MAX)
         self.link: Link | None = None
@@ -268,18 +292,18 @@ class Peer:
         self.dialling: asyncio.Task[bool] | None = None
         self.failed_at = float("-inf")
         self.unreached = False
-        """Whether the last dial failed and no link came up since."""
+        """Whether the last dial failed and no link has come up since."""
         self.spoken_at = float("-inf")
-        """When packets went to the peer last, as far as dials and links tell while none is up."""
+        """The event loop time at which a dial or a link to the peer was last active."""
         self.allowance = Allowance()
         self.ip = ""
-        """Where the link comes from, for the bounds on strangers."""
+        """The IP address that the link comes from, for the limits on untrusted peers."""
         self.sees_me_at = ""
-        """The `ip:port` at which this peer said to see this node when it was dialled last."""
+        """This node's `ip:port` as the peer observed it when it was last dialed."""
         self.timer: asyncio.TimerHandle | None = None
 
     def hear(self, addresses: Iterable[str], now: float) -> None:
-        """`note` addresses at which the peer is said to be, of new ones only so many in a while."""
+        """Remember unverified addresses of the peer, limiting the rate at which new ones are accepted."""
         said = dict.fromkeys(addresses)
         self.heard_at = [at for at in self.heard_at if at > now - HEARSAY_S]
         new = [one for one in said if one not in self.addresses][: ADDRESSES_MAX - len(self.heard_at)]
@@ -287,45 +311,54 @@ class Peer:
         self.note(one for one in said if one in new or one in self.addresses)
 
     def note(self, addresses: Iterable[str]) -> None:
-        """Remember addresses, these before the older ones; `news` tells the dial under way of new ones."""
+        """Remember addresses ahead of the older ones, and signal any new one to a dial in progress."""
         fresh = tuple(dict.fromkeys(addresses))
         if any(address not in self.addresses for address in fresh):
             self.news.set()
         self.addresses = tuple(dict.fromkeys(fresh + self.addresses))[:ADDRESSES_MAX]
 
     def spoken_to(self, ip: str, since: float) -> bool:
-        """Whether packets for this peer may have gone to `ip` since then."""
+        """Return whether packets for this peer may have been sent to `ip` after the event loop time
+        `since`.
+        """
         spoken = self.link is not None or self.dialling is not None or self.spoken_at > since
         return spoken and (self.ip == ip or any(a.rpartition(":")[0] == ip for a in self.addresses))
 
     def waiting(self) -> bool:
-        """Whether anything waits to be sent."""
+        """Return whether any frames or datagrams are waiting to be sent."""
         return bool(len(self.queue) or self.datagrams)
 
     def drop_waiting(self) -> int:
-        """Drop everything that waits; how many frames that were."""
+        """Discard all queued frames and datagrams, and return how many there were."""
         count = self.queue.clear() + len(self.datagrams)
         self.datagrams.clear()
         return count
 
     def stop_timer(self) -> None:
-        """The peer need not be accepted in time any more."""
+        """Cancel the timer that closes the link if the peer is not accepted in time."""
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
 
 
-# -- dialling ------------------------------------------------------------------------------------------------
+# -- dialing -------------------------------------------------------------------------------------------------
 
 
 async def connect_any(
     endpoint: iroh.Endpoint, peer: NodeId, addresses: Iterable[str], alpn: bytes, relays: Collection[str] = ()
 ) -> iroh.Connection:
-    """The first connection to `peer` at any of `addresses`. Raises `LinkError` when every attempt failed.
+    """Dial `peer` at all `addresses` concurrently and return the first connection that succeeds.
 
-    iroh itself tries every numeric address and one relay of a peer together. Names and further relays are tried
-    beside that, so that a slow resolver or a dead relay delays nobody. The caller bounds the time: left alone, iroh
-    tries a dead address for 30 s. `relays` are those in use; others are asked only if they are on the Internet.
+    iroh tries all numeric addresses and one relay together. DNS names and further relays are tried in
+    parallel, so that a slow resolver or a dead relay causes no delay. The caller must set a timeout, because
+    iroh tries a dead address for 30 s.
+
+    Args:
+        relays: The relays that this node uses. Other relays are tried only if they are on the public
+            Internet.
+
+    Raises:
+        LinkError: Every attempt failed.
     """
     targets = sort_targets(addresses)
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
@@ -338,7 +371,7 @@ async def connect_any(
     if targets.names:
         attempts.append(_connect_by_name(endpoint, peer, targets.names, alpn))
     if not attempts:
-        raise LinkError("no address is known")
+        raise LinkError("no address is known for the peer")
     return await _first(attempts)
 
 
@@ -350,9 +383,9 @@ async def connect_known(
     alpn: bytes,
     relays: Collection[str] = (),
 ) -> iroh.Connection:
-    """Like `connect_any` at all `addresses()`, and again with all of them whenever `news` says that there are more.
+    """Dial like `connect_any`, restarting with the current `addresses()` whenever `address_added` is set.
 
-    iroh takes no further addresses for an attempt under way, and a first guess that is wrong costs seconds.
+    iroh cannot add addresses to an attempt in progress, and a wrong first guess costs seconds.
     """
     while True:
         news.clear()
@@ -383,7 +416,7 @@ async def _connect_by_other_relay(
 ) -> iroh.Connection:
     url = await relay_outside(relay)
     if url is None:
-        raise LinkError(f"the relay {relay} is no place of the Internet")
+        raise LinkError(f"the relay {relay} is not on the public Internet")
     return await _connect(endpoint, peer, (), url, alpn)
 
 
@@ -393,7 +426,7 @@ async def _connect_by_name(
     found = await asyncio.gather(*(resolve(host, port) for host, port in names))
     numeric = tuple(address for addresses in found for address in addresses)[:ADDRESSES_MAX]
     if not numeric:
-        raise LinkError("none of the names resolves")
+        raise LinkError("none of the peer's DNS names could be resolved")
     return await _connect(endpoint, peer, numeric, None, alpn)
 
 
@@ -435,11 +468,11 @@ def _abandon(task: asyncio.Future[iroh.Connection]) -> None:
         task.result().close(ABANDONED, b"another path was faster")
 
 
-# -- being dialled -------------------------------------------------------------------------------------------
+# -- accepting connections -----------------------------------------------------------------------------------
 
 
 def ip_of(origin: str) -> str:
-    """The address without its port, for bounds per address."""
+    """Return the address of a connection's origin without its port, as the key for per-address limits."""
     return origin if origin == RELAYED else origin.rpartition(":")[0]
 
 
@@ -447,10 +480,10 @@ Answer = Callable[[iroh.Connection, iroh.BiStream, Hello, str], Awaitable[bool]]
 
 
 class Door:
-    """Takes incoming connections as far as their hello, with bounds on time and on how many at once, in all and from one address.
+    """Accepts incoming connections and reads their hello, with a timeout and concurrency limits.
 
-    Then `answer(connection, control, hello, origin)` says whether the connection is used; `origin` is `ip:port` or
-    `RELAYED`.
+    The limits apply in total and per IP address. The callback `on_hello(connection, control, hello, origin)`
+    returns whether the connection is used. `origin` is `ip:port` or `RELAYED`.
     """
 
     def __init__(self, answer: Answer, chores: Chores, counters: LinkCounters) -> None:
@@ -460,7 +493,7 @@ class Door:
         self._inside: Counter[str] = Counter()
 
     async def keep(self, endpoint: iroh.Endpoint) -> None:
-        """Take connections until the endpoint is closed."""
+        """Accept connections until the endpoint is closed."""
         while (incoming := await endpoint.accept_next()) is not None:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
@@ -483,7 +516,7 @@ class Door:
                 hello = decode_hello(await control.recv().read_exact(HELLO_BYTES))
                 used = await self._answer(connection, control, hello, origin)
                 if not used:
-                    # The one who got the last word closes, or the word would be lost.
+                    # Let the peer close the connection. Closing it here could lose the reply.
                     await connection.closed()
         except (TimeoutError, ValueError, iroh.IrohError) as error:
             self._counters.drop("handshake_failed")
@@ -498,7 +531,7 @@ class Door:
 
 
 class IrohLinks:
-    """`Links` over iroh. Made by `bind`."""
+    """The `Links` implementation over iroh (QUIC). Create it with `bind`."""
 
     def __init__(
         self,
@@ -522,26 +555,30 @@ class IrohLinks:
         self._counters = LinkCounters()
         self._chores = Chores()
         self._farewells = Chores()
-        """Links being shut, which `close` waits for."""
+        """Tasks that are closing links gracefully. `close` waits for them."""
         self._loop = asyncio.get_running_loop()
 
     @classmethod
     async def bind(
         cls, secret: SecretKey, port: int, group_alpn: bytes, events: LinkEvents, bind_host: str = "0.0.0.0"
     ) -> IrohLinks:
-        """Listen on UDP `port` (0: any free one). Raises `CollaError` (`port_in_use`, `cannot_bind`).
+        """Listen on UDP `port`, or on any free port if it is 0, and return the new `IrohLinks`.
 
-        Only nodes that speak `group_alpn` get through. On `0.0.0.0` IPv6 is served on the same port.
+        Only nodes that use `group_alpn` can connect. If `bind_host` is `0.0.0.0`, IPv6 is served on the same
+        port.
+
+        Raises:
+            CollaError: `port_in_use` or `cannot_bind`.
         """
         endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
         links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
         links._chores.spawn(Door(links._answer, links._chores, links._counters).keep(endpoint))
         return links
 
-    # -- what the node asks -----------------------------------------------------------------------------
+    # -- the `Links` interface --------------------------------------------------------------------------
 
     def send(self, peer: NodeId, frame: bytes, *, datagram: bool) -> None:
-        """See `Links.send`."""
+        """Queue one frame for `peer`, dialing if needed. See `Links.send`."""
         if len(frame) > FRAME_BYTES_MAX:
             logger.error("a frame of %d bytes for %s is too long and was dropped", len(frame), short(peer))
             self._counters.drop("too_long")
@@ -565,13 +602,13 @@ class IrohLinks:
             self._dial_for_waiting(known)
 
     def note_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """See `Links.note_addresses`."""
+        """Remember addresses at which `peer` may be reached. See `Links.add_addresses`."""
         known = self._named(peer)
         if known is not None:
             known.hear(addresses, self._loop.time())
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:
-        """See `Links.dial`."""
+        """Connect to `peer` and return whether a link is up in time. See `Links.dial`."""
         known = self._named(peer)
         if known is None:
             return False
@@ -590,16 +627,16 @@ class IrohLinks:
         return known.link is not None
 
     async def open_stream(self, peer: NodeId, kind: str) -> IrohStream:
-        """See `Links.open_stream`."""
+        """Open a bulk stream to `peer`, dialing first if needed. Raises `LinkError`."""
         if not await self.dial(peer, ()):
             raise LinkError(f"node {short(peer)} cannot be reached")
         link = self._peers[peer].link
         if link is None:
-            raise LinkError(f"the link to node {short(peer)} closed at once")
+            raise LinkError(f"the link to node {short(peer)} closed immediately")
         return await link.open_stream(kind)
 
     def set_accepted(self, peer: NodeId, accepted: bool) -> None:
-        """See `Links.set_accepted`."""
+        """Set whether `peer` is trusted, which lifts or applies the limits on untrusted peers."""
         known = self._named(peer) if accepted else self._peers.get(peer)
         if known is None or known.accepted == accepted:
             return
@@ -616,7 +653,7 @@ class IrohLinks:
             self._chores.spawn(link.abort_streams())
 
     def close_link(self, peer: NodeId, reason: str) -> None:
-        """See `Links.close_link`."""
+        """Send the queued frames and close the link to `peer`. See `Links.close_link`."""
         known = self._peers.get(peer)
         if known is None:
             return
@@ -634,29 +671,31 @@ class IrohLinks:
         self._gone(known, reason)
 
     def my_addresses(self) -> tuple[str, ...]:
-        """See `Links.my_addresses`."""
+        """Return the addresses at which other nodes may reach this node, most promising first."""
         return self._reachability.addresses()
 
     def reachable(self) -> bool:
-        """See `Links.reachable`."""
+        """Return whether this node is known to accept unsolicited connections from the Internet."""
         return self._reachability.reachable()
 
     def unreached(self) -> tuple[NodeId, ...]:
-        """See `Links.unreached`."""
+        """Return the peers that have no link and whose last dial failed."""
         return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.unreached))
 
     def path(self, peer: NodeId) -> PathInfo | None:
-        """See `Links.path`."""
+        """Return the network path that the link to `peer` currently uses, or None if there is no link."""
         known = self._peers.get(peer)
         paths = known.link.paths() if known is not None and known.link is not None else ()
         return paths[0] if paths else None
 
     def counters(self) -> LinkCounters:
-        """See `Links.counters`."""
+        """Return a copy of the current traffic counters."""
         return msgspec.structs.replace(self._counters, drops=dict(sorted(self._counters.drops.items())))
 
     def close_idle(self, keep: Collection[NodeId]) -> None:
-        """See `Links.close_idle`."""
+        """Close the links that have been idle for `LINK_IDLE_S` seconds, except those to the peers in
+        `keep`.
+        """
         idle_since = self._loop.time() - LINK_IDLE_S
         for known in list(self._peers.values()):
             link = known.link
@@ -664,50 +703,59 @@ class IrohLinks:
                 self.close_link(known.node_id, "idle")
 
     def close_all(self, reason: str) -> None:
-        """Close every link; this node goes on listening."""
+        """Close every link, but continue to accept new connections."""
         for peer in list(self._peers):
             self.close_link(peer, reason)
 
     async def close(self) -> None:
-        """See `Links.close`."""
+        """Flush and close every link, and release the UDP port. See `Links.close`."""
         endpoint, self._endpoint = self._endpoint, None
         if endpoint is None:
             return
         self.close_all("the node has stopped")
         await self._farewells.settle()
-        # iroh waits for dials to dead addresses to drain, which nobody needs: every link has been closed by now.
+        # iroh waits for dials to dead addresses to drain. That is unnecessary, because every link is closed
+        # by now.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await endpoint.close()
         await self._chores.end()
         self._peers.clear()
         self._reachability.release()
-        # iroh keeps the socket open until the last Python object with a handle of its is freed.
+        # iroh keeps the socket open until the last Python object that holds one of its handles is freed.
         del endpoint
 
     # -- relays and addresses of this node ---------------------------------------------------------------
 
     async def use_relay(self, url: str) -> bool:
-        """Be reachable through a member's relay too: True once connected (within 5 s). Tried until `drop_relay`."""
+        """Make this node reachable through a relay, and return whether a relay is connected within 5 s.
+
+        Connection attempts continue until `drop_relay` is called.
+        """
         return await self._reachability.use_relay(url)
 
     async def drop_relay(self, url: str) -> None:
-        """Stop using a relay, as its member is gone."""
+        """Stop using the relay at `url`."""
         await self._reachability.drop_relay(url)
 
     async def add_external_address(self, address: str) -> None:
-        """Tell peers an `ip:port` at which others have seen this node, so that they can try it directly."""
+        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it
+        directly.
+        """
         await self._reachability.add_external_address(address)
 
     def tell_address(self, address: str) -> None:
-        """The owner says where others reach this node: `name` or `name:port`; empty takes it back."""
+        """Set the owner-configured address of this node, as `name` or `name:port`.
+
+        An empty string clears it.
+        """
         self._reachability.tell_address(address)
 
     def tell_opening(self, opening: Opening) -> None:
-        """What the home's router does for this node's port from now on."""
+        """Update the advertised addresses with the router's current port mapping for this node."""
         self._reachability.tell_opening(opening)
 
-    # -- dialling ---------------------------------------------------------------------------------------
+    # -- dialing ----------------------------------------------------------------------------------------
 
     def _dial_for_waiting(self, known: Peer) -> None:
         if known.dialling is not None:
@@ -724,8 +772,8 @@ class IrohLinks:
         return task
 
     async def _dial(self, known: Peer) -> bool:
-        """Bring a link up. Bounded in time; on failure what waited for the link is dropped."""
-        why = "no answer"
+        """Try to establish a link within the dial timeout. On failure, drop the queued frames."""
+        why = "no response"
         known.spoken_at = self._loop.time()
         slow = self._loop.call_later(SLOW_DIAL_S, self._events.dial_slow, known.node_id)
         try:
@@ -750,7 +798,7 @@ class IrohLinks:
             known.unreached = True
             self._counters.dials_failed += 1
             self._counters.drop("unreachable", known.drop_waiting())
-            logger.debug("dialling %s failed: %s", short(known.node_id), why)
+            logger.debug("dialing %s failed: %s", short(known.node_id), why)
         return known.link is not None
 
     async def _came_up(self, known: Peer) -> bool:
@@ -761,7 +809,7 @@ class IrohLinks:
             return False
 
     async def _introduce(self, known: Peer, forced: bool) -> Verdict:
-        """Connect, say hello, and make this the link if the peer agrees."""
+        """Connect, send a hello, and adopt the connection as the link if the peer agrees."""
         endpoint = self._endpoint
         if endpoint is None:
             raise LinkError("the links are closed")
@@ -777,13 +825,14 @@ class IrohLinks:
         used = False
         try:
             control = await connection.open_bi()
-            # The peer's own dial may have been granted meanwhile; a hello now would read as "I lost that link".
+            # The peer's own dial may have been granted meanwhile. A hello would now imply that this node lost
+            # that link.
             if known.agreement.up:
                 return Verdict.DUPLICATE
             await control.send().write_all(known.agreement.hello(forced=forced).encode())
             reply = decode_reply(await control.recv().read_exact(REPLY_BYTES))
             if reply.verdict is Verdict.BUSY:
-                raise LinkError("the peer takes no more strangers for now")
+                raise LinkError("the peer is not accepting more connections from unknown nodes right now")
             used = known.agreement.concluded(reply)
             if used:
                 known.sees_me_at = reply.seen
@@ -795,16 +844,19 @@ class IrohLinks:
                 connection.close(ABANDONED, b"not needed")
 
     def _learn_address(self, known: Peer) -> None:
-        """Behind a NAT, the address at which a member sees this node is how others may get through to it."""
+        """Advertise the address at which a member observes this node.
+
+        Behind a NAT, others may reach it there.
+        """
         if known.accepted and known.sees_me_at and self._reachability.is_news(known.sees_me_at):
             self._chores.spawn(self._reachability.add_external_address(known.sees_me_at))
 
-    # -- being dialled ----------------------------------------------------------------------------------
+    # -- accepting connections --------------------------------------------------------------------------
 
     async def _answer(
         self, connection: iroh.Connection, control: iroh.BiStream, hello: Hello, origin: str
     ) -> bool:
-        """Reply to a hello; whether this connection became the link (called by the door)."""
+        """Reply to a hello for `LinkListener`, and return whether the connection became the link."""
         if self._endpoint is None:
             return False
         peer = NodeId(connection.remote_id().to_bytes())
@@ -834,7 +886,7 @@ class IrohLinks:
                 self._forget_stranger(known)
             raise
         if known.agreement.serial != reply.serial or self._peers.get(peer) is not known:
-            # A newer one was agreed on, or everything closed, while the reply was being written.
+            # While the reply was being written, a newer link was agreed on or everything was closed.
             return False
         known.ip = ip
         self._adopt(known, connection, control)
@@ -846,7 +898,7 @@ class IrohLinks:
             return "too_many_strangers"
         return "" if self._quotas.link(ip, self._loop.time()) else "address_busy"
 
-    # -- links coming and going -------------------------------------------------------------------------
+    # -- link lifecycle ---------------------------------------------------------------------------------
 
     def _adopt(self, known: Peer, connection: iroh.Connection, control: iroh.BiStream) -> None:
         old = known.link
@@ -876,7 +928,7 @@ class IrohLinks:
         link.wake()
 
     def _limit(self, known: Peer, link: Link) -> None:
-        """The peer of this link is not accepted: it gets little room and little time."""
+        """Apply the traffic limits and the acceptance deadline to the link of a peer that is not accepted."""
         known.allowance = Allowance()
         known.stop_timer()
         known.timer = self._loop.call_later(
@@ -884,7 +936,7 @@ class IrohLinks:
         )
 
     def link_ended(self, link: Link, reason: str) -> None:
-        """A link ended by itself or by the peer (called by the link, once)."""
+        """Handle a link that failed or was closed by the peer. Each `Link` calls this at most once."""
         known = self._peers.get(link.peer)
         if known is None or known.link is not link:
             return
@@ -904,7 +956,7 @@ class IrohLinks:
         self._events.link_closed(known.node_id, reason)
 
     def frame_arrived(self, link: Link, frame: bytes, *, datagram: bool) -> None:
-        """A link received a frame (called by the link)."""
+        """Forward a received frame to the node, enforcing the limits on peers that are not accepted."""
         known = self._peers.get(link.peer)
         if known is None or known.link is not link:
             return
@@ -912,18 +964,21 @@ class IrohLinks:
             within = known.allowance.take(len(frame))
             if not within or not self._quotas.received(known.ip, len(frame), self._loop.time()):
                 self._counters.drop("stranger_limit")
-                link.fail(TOO_MUCH, "too much before being accepted")
+                link.fail(TOO_MUCH, "traffic limit exceeded before the peer was accepted")
                 return
         self._events.frame_received(link.peer, frame)
 
     def stream_arrived(self, link: Link, kind: str, stream: IrohStream) -> None:
-        """A link received a stream from an accepted peer (called by the link)."""
+        """Forward a stream that an accepted peer opened to the node."""
         self._events.stream_opened(link.peer, kind, stream)
 
-    # -- small things -----------------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------------------
 
     def _named(self, peer: NodeId) -> Peer | None:
-        """The peer, remembered from now on; None for this node itself or beyond the bound."""
+        """Return the peer's state and remember it from now on.
+
+        Return None for this node or at the peer limit.
+        """
         known = self._peers.get(peer)
         if known is None:
             if peer == self.node_id or self._endpoint is None:

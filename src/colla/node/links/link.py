@@ -1,14 +1,17 @@
-"""One link that two nodes agreed on: an iroh connection with a long-lived stream of frames, datagrams and bulk streams beside it.
+"""One established link: an iroh (QUIC) connection that carries frames, datagrams and bulk streams.
 
-Frames go out on one two-way stream in coalesced writes (a stream per frame is 13 times slower), each as its length (4
-bytes) and its bytes. A bulk stream is a QUIC stream of its own that begins with the length of its kind (1 byte) and
-the kind in UTF-8.
+Frames share one long-lived bidirectional stream and are written in batches, because a stream per frame is 13
+times slower. Each frame has a 4-byte length prefix. A bulk stream is a separate QUIC stream that starts with
+a 1-byte length and its kind in UTF-8.
 
-Invariants: a link ends once, by the peer, by an error, or by `shut`, which first sends what is queued and waits until
-it is acknowledged; `owner.link_ended` is called exactly once unless the owner ended it. What waits is bounded in
-number and bytes. Whoever holds some key can open a link, since a joiner is nobody's member yet: until the peer is
-accepted, it gets room for the session about membership that decides, and for nothing else. Every handle of iroh's is
-let go when its stream ends, because each keeps the endpoint's socket open.
+Invariants:
+- A link ends once: by the peer, by an error, or by `close_gracefully`, which first sends the queued frames
+  and waits for their acknowledgment. `owner.on_link_ended` is called exactly once, unless the owner closed
+  the link.
+- Queues are bounded in both count and bytes.
+- Any key holder can open a link, because a joining node is not a member yet. Until the peer is accepted, it
+  may send only enough for the membership handshake.
+- Every iroh handle is released when its stream ends, because each handle keeps the endpoint's socket open.
 """
 
 from __future__ import annotations
@@ -30,52 +33,55 @@ from colla.node.links.endpoint import closing_reason, explain
 _Result = TypeVar("_Result")
 
 FRAMES_READ_BYTES = 256 * 1024
-"""Frames are read from the connection in pieces of this size."""
+"""The size of each read from the frame stream."""
 FLUSH_TIMEOUT_S = 1.0
-"""How long a link that is shut may take to send what was queued."""
+"""How long a closing link may take to send its queued frames."""
 FAREWELL_TIMEOUT_S = 2.0
-"""How long the reason may take to arrive after the peer ended its frames."""
+"""How long to wait for the close reason after the peer has ended its frame stream."""
 STREAMS_OUT_MAX = 100
-"""Streams of mine open on one link; further ones wait."""
+"""The limit on open outgoing streams per link. Further ones wait."""
 STREAMS_IN_MAX = 128
-"""Streams of the peer's; more than it may open itself, for those that it ended and I have not yet."""
+"""The limit on incoming streams.
+
+It exceeds the peer's own limit, to allow for streams that only the peer has closed.
+"""
 STREAM_WAITERS_MAX = 256
 OPEN_STREAM_TIMEOUT_S = 10.0
 HEADER_TIMEOUT_S = 5.0
 CLOSED_BY_OWNER, MALFORMED = 1, 2
-"""Codes with which connections are closed."""
+"""Connection close codes."""
 WRITE_BYTES_MAX = 256 * 1024
-"""Bulk goes out in pieces of this size: larger ones gain nothing, smaller ones cost calls."""
+"""The size of each bulk write. Larger writes gain nothing, and smaller ones cost more calls."""
 READ_BYTES_MAX = 1024 * 1024
-"""The most that one read may ask for, since iroh takes that much memory beforehand."""
+"""The maximum size of one read, because iroh allocates the requested size up front."""
 KIND_BYTES_MAX = 64
 ABORTED, REFUSED = 1, 2
-"""Codes with which streams are reset; only their difference matters to a reader of a trace."""
+"""Stream reset codes. They only serve to distinguish the cases in a trace."""
 FRAMES_MAX = 4096
 QUEUE_BYTES_MAX = 8 * 1024 * 1024
-"""A peer that takes nothing for a while loses frames beyond this; what matters is repaired by sessions."""
+"""Frames for a stalled peer are dropped beyond this limit. Anti-entropy repairs any important loss."""
 LENGTH = struct.Struct("!I")
 STRANGER_FRAME_BYTES_MAX = 64 * 1024
 STRANGER_BYTES_MAX = 256 * 1024
-"""All frames of one link that is not accepted, in bytes."""
+"""The total size of all frames that a peer may send on one link before it is accepted."""
 STRANGER_FRAMES_MAX = 256
 STRANGER_SECONDS_MAX = 10.0
 STRANGERS_MAX = 64
-"""Links with peers that are not accepted, at once."""
+"""The limit on concurrent links to peers that are not accepted."""
 ADDRESS_LINKS_BURST = 256.0
 ADDRESS_LINKS_PER_S = 8.0
-"""New links of strangers from one IP address: a burst as large as a big household's restart, then this rate."""
+"""The rate limit on new untrusted links per IP address. The burst allows a large site to restart at once."""
 ADDRESS_BYTES_BURST = 8.0 * 1024 * 1024
 ADDRESS_BYTES_PER_S = 128.0 * 1024
 ADDRESS_QUOTAS_MAX = 1024
-"""Addresses whose use is remembered; the one unused longest is forgotten first."""
+"""How many IP addresses are tracked. The least recently used one is evicted first."""
 
 
-# -- what a stranger may cost --------------------------------------------------------------------------------
+# -- limits on untrusted peers -------------------------------------------------------------------------------
 
 
 class Bucket:
-    """A token bucket: `burst` at once, refilled at `per_s`."""
+    """A token bucket that holds up to `burst` tokens and refills at `per_s` tokens per second."""
 
     __slots__ = ("_burst", "_per_s", "_since", "_tokens")
 
@@ -86,7 +92,9 @@ class Bucket:
         self._since = now
 
     def take(self, amount: float, now: float) -> bool:
-        """Whether there was room for `amount`; it is taken only then."""
+        """Take `amount` tokens if they are available at time `now` (in seconds), and return whether they
+        were.
+        """
         self._tokens = min(self._burst, self._tokens + (now - self._since) * self._per_s)
         self._since = now
         if amount > self._tokens:
@@ -96,17 +104,17 @@ class Bucket:
 
 
 class AddressQuotas:
-    """The use that strangers at each IP address made of this node."""
+    """Per-IP rate limits on the new links and bytes of peers that are not accepted."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[str, tuple[Bucket, Bucket]] = OrderedDict()
 
     def link(self, ip: str, now: float) -> bool:
-        """Whether one more link from `ip` is allowed."""
+        """Charge one new link to `ip`, and return whether its rate limit allows it."""
         return self._of(ip, now)[0].take(1, now)
 
     def received(self, ip: str, size: int, now: float) -> bool:
-        """Whether `size` more bytes from `ip` are allowed."""
+        """Charge `size` received bytes to `ip`, and return whether its rate limit allows them."""
         return self._of(ip, now)[1].take(size, now)
 
     def _of(self, ip: str, now: float) -> tuple[Bucket, Bucket]:
@@ -124,7 +132,7 @@ class AddressQuotas:
 
 
 class Allowance:
-    """What is left of one link's allowance while its peer is not accepted."""
+    """The remaining bytes and frames that a peer may send on one link before it is accepted."""
 
     __slots__ = ("_bytes_left", "_frames_left")
 
@@ -133,7 +141,7 @@ class Allowance:
         self._frames_left = STRANGER_FRAMES_MAX
 
     def take(self, size: int) -> bool:
-        """Whether a frame of `size` bytes still fits."""
+        """Charge one frame of `size` bytes, and return whether it is within the allowance."""
         self._bytes_left -= size
         self._frames_left -= 1
         return self._bytes_left >= 0 and self._frames_left >= 0
@@ -143,7 +151,7 @@ class Allowance:
 
 
 class FrameQueue:
-    """First in, first out; refuses what does not fit rather than grow."""
+    """A FIFO queue of outgoing frames, bounded in both count and bytes."""
 
     __slots__ = ("_bytes", "_frames")
 
@@ -155,7 +163,7 @@ class FrameQueue:
         return len(self._frames)
 
     def put(self, frame: bytes) -> bool:
-        """Whether there was room for `frame`."""
+        """Append `frame`, or return False if the queue is full."""
         if len(self._frames) >= FRAMES_MAX or self._bytes + len(frame) > QUEUE_BYTES_MAX:
             return False
         self._frames.append(frame)
@@ -163,7 +171,9 @@ class FrameQueue:
         return True
 
     def take(self, bytes_max: int) -> list[bytes]:
-        """The next frames, together at most `bytes_max` bytes, but at least one if any waits."""
+        """Remove and return the next frames, up to `bytes_max` in total, but at least one if any is
+        queued.
+        """
         taken: list[bytes] = []
         size = 0
         while self._frames and (not taken or size + len(self._frames[0]) <= bytes_max):
@@ -174,7 +184,7 @@ class FrameQueue:
         return taken
 
     def clear(self) -> int:
-        """Drop everything; how many frames that were."""
+        """Discard all queued frames and return how many there were."""
         count = len(self._frames)
         self._frames.clear()
         self._bytes = 0
@@ -182,7 +192,7 @@ class FrameQueue:
 
 
 def pack(frames: list[bytes]) -> bytes:
-    """The bytes that carry these frames on a stream."""
+    """Concatenate the frames, each with a 4-byte length prefix."""
     parts: list[bytes] = []
     for frame in frames:
         parts.append(LENGTH.pack(len(frame)))
@@ -191,11 +201,11 @@ def pack(frames: list[bytes]) -> bytes:
 
 
 class TooLong(Exception):
-    """A frame announces more bytes than are allowed."""
+    """A frame's length prefix exceeds the size limit."""
 
 
 class FrameCutter:
-    """Cuts a stream of bytes back into frames. Never holds more than one frame and one read."""
+    """Splits a byte stream into length-prefixed frames, buffering at most one frame plus one read."""
 
     __slots__ = ("_buffer",)
 
@@ -203,9 +213,10 @@ class FrameCutter:
         self._buffer = bytearray()
 
     def feed(self, data: bytes, frame_bytes_max: int) -> Iterator[bytes]:
-        """The frames that are whole now, to be taken all.
+        """Add `data` to the buffer and yield each complete frame. The caller must exhaust the iterator.
 
-        Raises `TooLong`, after the frames before it, as soon as a frame too long announces itself.
+        Raises:
+            FrameTooLongError: A length prefix exceeds `frame_bytes_max`. Earlier frames are yielded first.
         """
         buffer = self._buffer
         buffer += data
@@ -213,7 +224,7 @@ class FrameCutter:
         while len(buffer) - start >= LENGTH.size:
             (length,) = LENGTH.unpack_from(buffer, start)
             if length > frame_bytes_max:
-                raise TooLong(f"a frame of {length} bytes")
+                raise TooLong(f"a frame of {length} bytes exceeds the size limit")
             end = start + LENGTH.size + length
             if len(buffer) < end:
                 break
@@ -227,23 +238,26 @@ class FrameCutter:
 
 
 def encode_header(kind: str) -> bytes:
-    """The bytes that open a stream of this kind. Raises `ValueError` for an unusable kind."""
+    """Return the header that starts a bulk stream of type `kind`.
+
+    Raises `ValueError` if `kind` is empty or too long.
+    """
     encoded = kind.encode()
     if not 0 < len(encoded) <= KIND_BYTES_MAX:
-        raise ValueError(f"the kind of a stream has 1 to {KIND_BYTES_MAX} bytes, not {len(encoded)}")
+        raise ValueError(f"a stream kind must be 1 to {KIND_BYTES_MAX} bytes long, not {len(encoded)}")
     return bytes((len(encoded),)) + encoded
 
 
 async def read_header(receiving: iroh.RecvStream) -> str:
-    """The kind that an incoming stream names. Raises `ValueError` or `IrohError`."""
+    """Read the header of an incoming bulk stream and return its kind. Raises `ValueError` or `IrohError`."""
     length = (await receiving.read_exact(1))[0]
     if not 0 < length <= KIND_BYTES_MAX:
-        raise ValueError(f"a kind of {length} bytes")
+        raise ValueError(f"invalid stream kind length: {length} bytes")
     return (await receiving.read_exact(length)).decode()
 
 
 class IrohStream:
-    """A `LinkStream` over iroh. `on_end` is called once, when both directions are over."""
+    """A `LinkStream` over a QUIC stream. `on_end` is called once, when both directions have closed."""
 
     __slots__ = (
         "_counters",
@@ -269,7 +283,7 @@ class IrohStream:
         self.why = "the stream is closed"
 
     async def read(self, at_most: int) -> bytes:
-        """See `LinkStream.read`."""
+        """Return up to `bytes_max` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
         if self._read_to_end:
             return b""
         if self._receiving is None:
@@ -283,7 +297,7 @@ class IrohStream:
         return data
 
     async def write(self, data: bytes) -> None:
-        """See `LinkStream.write`."""
+        """Send `data`, waiting while the peer is slow to accept it. Raises `LinkError`."""
         view = memoryview(data)
         for start in range(0, len(view), WRITE_BYTES_MAX):
             if self._sending is None:
@@ -293,29 +307,29 @@ class IrohStream:
             self._counters.stream_bytes_out += len(piece)
 
     async def finish(self) -> None:
-        """See `LinkStream.finish`."""
+        """Close the sending direction and wait until the peer has received everything. Raises `LinkError`."""
         if self._finished:
             return
         if self._sending is None:
             raise LinkError(self.why)
         await self._run(self._sending.finish())
-        # Without waiting here, closing the link later would lose what the peer has not acknowledged.
+        # Without this wait, closing the link later would lose unacknowledged data.
         code = await self._run(self._sending.stopped())
         if code is not None:
             await self.abort()
-            raise LinkError("the peer did not want the rest of the stream")
+            raise LinkError("the peer stopped reading before the end of the stream")
         self._finished = True
         self._sending = None
         self._end_if_over()
 
     async def abort(self) -> None:
-        """See `LinkStream.abort`."""
+        """Close both directions immediately. This never raises and is idempotent."""
         await self.give_up(ABORTED, "the stream was aborted")
 
     async def give_up(self, code: int, why: str) -> None:
-        """End both directions with `code`; whoever waits gets a `LinkError` that says `why`."""
+        """Reset both directions with the QUIC error `code`. Pending operations raise `LinkError(reason)`."""
         sending, receiving = self.let_go(why)
-        # A direction that had ended by itself, or with the connection, refuses to be ended again: no harm.
+        # Resetting a direction that has already ended fails, which is harmless.
         if sending is not None:
             with contextlib.suppress(iroh.IrohError):
                 await sending.reset(code)
@@ -324,7 +338,9 @@ class IrohStream:
                 await receiving.stop(code)
 
     def let_go(self, why: str) -> tuple[iroh.SendStream | None, iroh.RecvStream | None]:
-        """Forget iroh's handles at once, without telling the peer: the link itself is gone."""
+        """Cancel pending operations, and detach and return iroh's stream handles, without notifying
+        the peer.
+        """
         sending, receiving = self._sending, self._receiving
         self._sending = self._receiving = None
         if not (self._finished and self._read_to_end):
@@ -347,7 +363,7 @@ class IrohStream:
         except iroh.IrohError as error:
             raise LinkError(explain(error)) from None
         except asyncio.CancelledError:
-            # Cancelled from outside, or because this stream was given up: only the latter is an error of its own.
+            # Propagate a cancellation of the caller. If the stream was reset instead, raise `LinkError`.
             current = asyncio.current_task()
             if current is not None and current.cancelling():
                 raise
@@ -361,7 +377,7 @@ class IrohStream:
 
 
 class LinkOwner(Protocol):
-    """What a link tells whoever holds it."""
+    """The callbacks through which an `IrohLink` reports received frames, incoming streams and its own end."""
 
     def frame_arrived(self, link: Link, frame: bytes, *, datagram: bool) -> None: ...
 
@@ -371,7 +387,10 @@ class LinkOwner(Protocol):
 
 
 class Link:
-    """One link. `over` is set as soon as nothing more may go through it."""
+    """An established connection to one peer.
+
+    `closed` is set as soon as nothing more may be sent or delivered.
+    """
 
     def __init__(
         self,
@@ -386,7 +405,7 @@ class Link:
         self.accepted = False
         self.over = False
         self.ending = False
-        """The peer has said that it sends no more frames; what is queued waits for the next link."""
+        """Whether the peer has ended its frame stream. Queued frames then wait for the next link."""
         self.used_at = asyncio.get_running_loop().time()
         self._connection = connection
         self._control = control
@@ -404,7 +423,7 @@ class Link:
         self._why = "the link is closed"
 
     def start(self) -> None:
-        """Begin to carry frames. Call once, when both ends have agreed on this connection."""
+        """Start sending and receiving. Call this once, after both nodes have agreed to use the connection."""
         self._connection.set_max_concurrent_bi_streams(STREAMS_IN_MAX)
         self._wake.set()
         self._writer = self._spawn(self._write_frames(self._control.send()))
@@ -416,18 +435,18 @@ class Link:
     # -- sending ----------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something was put into the queue."""
+        """Wake the writer task after a frame has been added to the queue."""
         self._wake.set()
 
     def send_datagram(self, frame: bytes) -> bool:
-        """Send one datagram at once. False when it is too large for the path."""
+        """Send `frame` as a datagram now. Return False if it is too large or the connection is closing."""
         room = self._connection.max_datagram_size()
         if room is None or len(frame) > room:
             return False
         try:
             self._connection.send_datagram(frame)
         except iroh.IrohError:
-            # The path shrank or the connection is closing: the reliable way, or the next link, takes it.
+            # The path MTU shrank or the connection is closing. The caller falls back to the reliable queue.
             return False
         self._counters.datagrams_out += 1
         self._counters.bytes_out += len(frame)
@@ -446,7 +465,7 @@ class Link:
                     self._slots.release()
                     raise
         except TimeoutError:
-            raise LinkError("no stream became free in time") from None
+            raise LinkError("timed out waiting for a free stream to this peer") from None
         except iroh.IrohError as error:
             raise LinkError(explain(error)) from None
 
@@ -471,15 +490,15 @@ class Link:
         self._streams[stream] = None
         return stream
 
-    # -- looking ----------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
-        """Whether no stream is open and no frame waits."""
+        """Whether no stream is open and no frame is queued."""
         return not self._streams and not len(self._queue)
 
     def paths(self) -> tuple[PathInfo, ...]:
-        """The paths that are open, the one in use first."""
+        """Return the connection's open network paths, the one in use first."""
         found = sorted(self._connection.paths(), key=lambda path: not path.is_selected)
         return tuple(
             PathInfo(
@@ -490,10 +509,10 @@ class Link:
             for path in found
         )
 
-    # -- ending -----------------------------------------------------------------------------------------
+    # -- closing ----------------------------------------------------------------------------------------
 
     async def shut(self, reason: str, last_frames: FrameQueue) -> None:
-        """Send `last_frames`, then close so that the peer sees `reason`. The owner is not told."""
+        """Send `last_frames`, then close the connection with `reason`. The owner is not notified."""
         self.over = True
         self._why = reason
         self._queue = last_frames
@@ -507,7 +526,7 @@ class Link:
         await self._chores.end()
 
     def fail(self, code: int, reason: str) -> None:
-        """End at once, telling the peer and the owner `reason`."""
+        """Close the link immediately, and report `reason` to both the peer and the owner."""
         if self.over:
             return
         self._close_connection(code, reason)
@@ -524,7 +543,7 @@ class Link:
         self._owner.link_ended(self, reason)
 
     async def ended(self) -> None:
-        """Wait until nothing of a link that is over runs any more."""
+        """Cancel the closed link's background tasks and wait for them to end."""
         await self._chores.end()
 
     def _close_connection(self, code: int, reason: str) -> None:
@@ -532,7 +551,7 @@ class Link:
         for stream in list(self._streams):
             stream.let_go(f"the link was lost: {reason or self._why}")
 
-    # -- what runs --------------------------------------------------------------------------------------
+    # -- background tasks -------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._chores.spawn(self._guarded(work))
@@ -545,7 +564,7 @@ class Link:
             self._end(closing_reason(ended) if ended else explain(error))
 
     async def _write_frames(self, sending: iroh.SendStream) -> None:
-        # Frames go before bulk: a heartbeat or an order must not wait behind an object.
+        # Frames take priority over bulk data, so that a heartbeat never waits behind an object transfer.
         await sending.set_priority(1)
         while True:
             self._wake.clear()
@@ -577,7 +596,7 @@ class Link:
                 self.fail(MALFORMED, f"malformed: {error}")
                 return
         self.ending = True
-        # The reason comes with the end of the connection, which `_watch` sees.
+        # The reason arrives when the connection closes, which `_watch` observes.
         await asyncio.sleep(FAREWELL_TIMEOUT_S)
         self._end("the peer ended the link")
 
@@ -608,7 +627,7 @@ class Link:
         self._streams[stream] = None
         try:
             if not self.accepted:
-                raise ValueError("from a stranger")
+                raise ValueError("the peer is not accepted")
             async with asyncio.timeout(HEADER_TIMEOUT_S):
                 kind = await read_header(pair.recv())
         except (ValueError, TimeoutError, iroh.IrohError):
@@ -633,6 +652,6 @@ class Link:
         self._slots.release()
 
     async def abort_streams(self) -> None:
-        """Give up every stream of the peer's and mine: the peer is not accepted any more."""
+        """Reset all incoming and outgoing bulk streams, because the peer is no longer accepted."""
         for stream in list(self._streams):
-            await stream.give_up(REFUSED, "the peer is not accepted any more")
+            await stream.give_up(REFUSED, "the peer is no longer accepted")

@@ -1,8 +1,9 @@
-"""Where this node can be reached: as its owner says, its own interfaces, addresses that others saw, members' relays.
+"""Tracks this node's addresses: configured, local, observed by peers, mapped by the router, and relayed.
 
-A computer cannot see whether a router stands before it and lets others in: a global address may lie behind a firewall, a
-private one may have a port forwarded to it. So it counts as *reachable* when the owner says so, when it has a global
-IPv4 address of its own, when its router opened a port at one, or when somebody got through from the Internet to whom no packet had gone before.
+A node cannot see directly whether it accepts inbound connections: a public address may be firewalled, and a
+private one may have a forwarded port. It counts as *reachable* if its owner configured an address, it has a
+public IPv4 address, its router mapped a port on a public address, or it received an unsolicited connection
+from the Internet.
 """
 
 from __future__ import annotations
@@ -20,23 +21,37 @@ from colla.node.links.router_port import Opening
 RELAY_ONLINE_TIMEOUT_S = 5.0
 RELAYS_MAX = 8
 TOLD_MAX = 16
-"""Addresses that others are told; a computer with many interfaces must not push its relay out."""
+"""The limit on advertised addresses.
+
+A slot is reserved for the relay, so that many interfaces cannot displace it.
+"""
 EXTERNAL_MAX = 4
-"""Addresses that others saw; behind a NAT that picks a new port each time, the oldest is worth least."""
+"""How many observed addresses are remembered.
+
+The oldest is evicted, because some NATs pick a new port each time.
+"""
 
 
 class Reachability:
-    """The part of a node's links that knows its own addresses. Shares the endpoint until `release`."""
+    """Tracks this node's own addresses and relays, and whether it is reachable from the Internet.
+
+    It shares the iroh endpoint until `release` is called.
+    """
 
     def __init__(
         self, endpoint: iroh.Endpoint, bind_host: str, port: int, changed: Callable[[], None]
     ) -> None:
-        """`changed` is called when `addresses` or `reachable` says something new, except of own interfaces."""
+        """`on_changed` is called when `addresses` or `is_reachable` changes, except for local interface
+        changes.
+        """
         self._changed = changed
         self._told = ""
         self._opening = Opening()
         self._proven_for: tuple[str, ...] = ()
-        """This computer's own addresses when somebody got through: elsewhere, nothing is proven."""
+        """The local IP addresses when an unsolicited connection arrived.
+
+        The evidence holds only for that network.
+        """
         self._endpoint: iroh.Endpoint | None = endpoint
         self._bind_host = bind_host
         self._port = port
@@ -44,16 +59,19 @@ class Reachability:
         self._relays: dict[str, None] = {}
         self._coming_online: asyncio.Task[None] | None = None
         self._online = False
-        """Whether a relay has let this node in. iroh names a relay as its own before it has been let in."""
+        """Whether a relay has admitted this node. iroh reports a home relay before that happens."""
 
     def release(self) -> None:
-        """Let the endpoint go, so that its port becomes free."""
+        """Drop the reference to the endpoint, so that its port can be freed."""
         self._endpoint = None
         if self._coming_online is not None:
             self._coming_online.cancel()
 
     def addresses(self) -> tuple[str, ...]:
-        """Where other nodes may reach this one, best guesses first; empty after `release`."""
+        """Return the addresses at which others may reach this node, most promising first.
+
+        Empty after `release`.
+        """
         if self._endpoint is None:
             return ()
         here = self._endpoint.addr()
@@ -70,40 +88,49 @@ class Reachability:
         best = (self._told, opening.address, opening.address6, *self._external, opening.guess)
         direct = tuple(dict.fromkeys((*filter(None, best), *own)))[: TOLD_MAX - len(relayed)]
         found = (*direct, *relayed)
-        # A computer without any network can still be reached by the other nodes on it.
+        # Without a network, other nodes on the same host can still connect.
         return found or (join("127.0.0.1", self._port),)
 
     def reachable(self) -> bool:
-        """Whether anybody gets through to this node unasked, as far as is known."""
+        """Return whether this node is known to accept unsolicited connections from the Internet."""
         if self._told or self._opening.address:
             return True
         own, _ = own_ips()
         return any(is_public(ip) and ":" not in ip for ip in own) or (bool(own) and own == self._proven_for)
 
     def got_through(self, ip: str) -> None:
-        """Somebody at `ip` got through to whom this node had not spoken."""
+        """Record a connection from `ip`, which this node had not contacted.
+
+        A public `ip` proves reachability.
+        """
         if is_public(ip.strip("[]")) and not self.reachable():
             self._proven_for = own_ips()[0]
             self._changed()
 
     def tell_address(self, address: str) -> None:
-        """See `IrohLinks.tell_address`."""
+        """Set the owner-configured address of this node, as `name` or `name:port`.
+
+        An empty string clears it.
+        """
         told = with_port(address, self._port) if address else ""
         if told != self._told:
             self._told = told
             self._changed()
 
     def tell_opening(self, opening: Opening) -> None:
-        """See `IrohLinks.tell_opening`."""
+        """Update the advertised addresses with the router's current port mapping for this node."""
         self._opening = opening
         self._changed()
 
     def relays(self) -> tuple[str, ...]:
-        """The relays in use."""
+        """Return the URLs of the relays in use."""
         return tuple(self._relays)
 
     async def use_relay(self, url: str) -> bool:
-        """See `IrohLinks.use_relay`."""
+        """Add a relay and return whether a relay is connected within 5 s.
+
+        Attempts continue until `drop_relay`.
+        """
         wanted = relay_url(url)
         endpoint = self._endpoint
         if (
@@ -129,7 +156,7 @@ class Reachability:
             self._coming_online = None
 
     async def drop_relay(self, url: str) -> None:
-        """See `IrohLinks.drop_relay`."""
+        """Stop using the relay at `url`."""
         wanted = relay_url(url)
         if wanted is not None and self._endpoint is not None and wanted in self._relays:
             del self._relays[wanted]
@@ -141,7 +168,9 @@ class Reachability:
             self._changed()
 
     def is_news(self, address: str) -> bool:
-        """Whether an address at which a peer sees this node is none of this computer's own."""
+        """Return whether `address`, at which a peer observed this node, is neither local nor already
+        known.
+        """
         host = address.rpartition(":")[0].strip("[]")
         try:
             ip = ipaddress.ip_address(host)
@@ -152,7 +181,9 @@ class Reachability:
         return not own and address not in self._external
 
     async def add_external_address(self, address: str) -> None:
-        """See `IrohLinks.add_external_address`."""
+        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it
+        directly.
+        """
         for numeric in sort_targets((address,)).numeric:
             if self._endpoint is None or numeric in self._external:
                 continue

@@ -1,14 +1,17 @@
-"""Relays of members: they carry the encrypted packets of others that cannot reach each other directly.
+"""Runs this node's relay server and selects which relays of other members it uses.
 
-`contribute.relay` is the URL under which others reach this computer's relay, such as `http://203.0.113.7:3340`; the
-relay listens on that port of every interface, for members only. Those that present members offer are used, but
-none inside this computer's own networks unless its own member offers it. The introducer that the owner chose, if any, is
-used like another member's relay.
+A relay forwards encrypted packets between nodes that cannot connect directly, like TURN or Tailscale's DERP.
+`contribute.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`. The
+relay listens on that port on all interfaces and serves only members. A node uses the relays that online
+members offer, except those inside its own networks, unless its own member offers them. An external relay that
+the owner configured is treated like another member's relay.
 
-A relay speaks iroh's relay protocol (versions 1 and 2, frame types as in `iroh-relay/src/protos/common.rs`) over a
-WebSocket: a challenge signed with the node's key, a callback that admits by key, then datagrams passed on to
-the client they name. The relay sees who talks to whom and how much, never what: packets are end-to-end encrypted.
-A client too slow for its packets loses some, as on any network path.
+The server speaks versions 1 and 2 of iroh's relay protocol over a WebSocket. A client signs a challenge with
+its node key, a callback admits it by that key, and its datagrams are then forwarded to the client that they
+name. Packets are end-to-end encrypted, so the relay sees only who communicates and how much. A slow client
+loses packets, as on any network path.
+
+Source: frame types from `iroh-relay/src/protos/common.rs`.
 """
 
 from __future__ import annotations
@@ -39,22 +42,25 @@ logger = logging.getLogger("colla.relay")
 
 LOOK_S = 2.0
 RELAYS_MAX = 4
-"""Relays used at once; iroh keeps a connection to each."""
+"""How many relays are used at once. iroh keeps a connection to each."""
 OFFERS_MAX = 16
-"""So many offered relays are looked at in `JUDGED_S`, however often members change their minds."""
+"""How many offered relays are checked per `CHECK_CACHE_S`, no matter how often the offers change."""
 JUDGED_S = 60.0
 CLIENTS_MAX = 256
 HANDSHAKES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
 MESSAGE_BYTES_MAX = 128 * 1024
-"""One message carries at most 64 KiB of packets and 36 bytes around them."""
+"""One message carries at most 64 KiB of packets plus 36 bytes of framing."""
 PACKETS_MAX = 512
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
-"""Packets that wait for one client; more are dropped."""
+"""The limit on queued packets per client. Further packets are dropped."""
 CORRESPONDENTS_MAX = 1024
-"""Clients that one client has sent to and that are told when it is gone."""
+"""How many recipients are tracked per client, so that they can be notified when it disconnects."""
 PING_INTERVAL_S = 15.0
-"""Half of QUIC's idle timeout, as iroh's own relay does; a client silent for twice that is gone."""
+"""Half of QUIC's idle timeout, as in iroh's own relay.
+
+A client that is silent for twice as long is disconnected.
+"""
 CLOSE_TIMEOUT_S = 1.0
 PROTOCOLS = ("iroh-relay-v2", "iroh-relay-v1")
 CHALLENGE_BYTES = 16
@@ -68,7 +74,7 @@ SAME_ENDPOINT_CONNECTED = 1
 
 
 class RelayCounters(msgspec.Struct):
-    """What a relay did since its start."""
+    """Traffic counters of a relay server since it started."""
 
     clients: int = 0
     packets: int = 0
@@ -79,7 +85,7 @@ class RelayCounters(msgspec.Struct):
 
 
 class _Client:
-    """One connected node and the packets that wait for it."""
+    """A connected node and its queue of outgoing packets."""
 
     def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, second_version: bool) -> None:
         self.node_id = node_id
@@ -90,7 +96,7 @@ class _Client:
         self._bytes = 0
 
     def put(self, message: bytes) -> bool:
-        """Whether there was room for `message`."""
+        """Queue `message` for this client, or return False if its queue is full."""
         if self._waiting.full() or self._bytes + len(message) > BACKLOG_BYTES_MAX:
             return False
         self._waiting.put_nowait(message)
@@ -98,7 +104,7 @@ class _Client:
         return True
 
     async def pump(self) -> None:
-        """Send what waits, for as long as the socket is open."""
+        """Send queued messages for as long as the socket is open."""
         while True:
             message = await self._waiting.get()
             self._bytes -= len(message)
@@ -106,7 +112,10 @@ class _Client:
 
 
 class Relay:
-    """A relay listening on one TCP port. `admits` is asked for each client, and again by `recheck`."""
+    """An iroh-compatible relay server that forwards encrypted packets between nodes, on one TCP port.
+
+    `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`.
+    """
 
     def __init__(self, admits: Callable[[NodeId], bool]) -> None:
         self._admits = admits
@@ -117,7 +126,7 @@ class Relay:
         self.port = 0
 
     async def start(self, host: str, port: int) -> None:
-        """Listen on TCP `host`:`port` (0: any). Raises `CollaError` with code `port_in_use`."""
+        """Listen on TCP `host`:`port`, where port 0 picks a free one. Raises `CollaError` (`port_in_use`)."""
         app = web.Application()
         app.router.add_get("/relay", self._serve)
         app.router.add_get("/ping", _well)
@@ -144,11 +153,13 @@ class Relay:
             await runner.cleanup()
 
     def counters(self) -> RelayCounters:
-        """What went through so far."""
+        """Return a copy of the traffic counters, with the current number of clients."""
         return msgspec.structs.replace(self._counters, clients=len(self._clients))
 
     async def recheck(self) -> None:
-        """Disconnect the clients that are not admitted any more, as after a removal."""
+        """Disconnect the clients that are no longer allowed, for example after their removal from the
+        group.
+        """
         removed = [client for client in self._clients.values() if not self._admits(client.node_id)]
         await asyncio.gather(*(client.socket.close() for client in removed))
 
@@ -178,18 +189,21 @@ class Relay:
         return socket
 
     async def _authenticate(self, socket: web.WebSocketResponse) -> NodeId | None:
-        """The client's id, once it has proved to hold the key and is admitted."""
+        """Run the challenge-response handshake.
+
+        Return the client's ID, or None if it fails or is not allowed.
+        """
         challenge = os.urandom(CHALLENGE_BYTES)
         await socket.send_bytes(bytes((SERVER_CHALLENGE,)) + challenge)
         answer = await socket.receive()
         data = answer.data if answer.type is WSMsgType.BINARY else b""
-        # The key, then the signature behind its length.
+        # The message holds the key, followed by the length-prefixed signature.
         if len(data) != 2 + KEY_BYTES + SIGNATURE_BYTES or data[0] != CLIENT_AUTH:
             return None
         key, length, signature = data[1 : 1 + KEY_BYTES], data[1 + KEY_BYTES], data[2 + KEY_BYTES :]
         signed = blake3(challenge, derive_key_context=CHALLENGE_CONTEXT).digest()
         if length != SIGNATURE_BYTES or not verify(key, signed, signature):
-            await _deny(socket, "the signature is wrong")
+            await _deny(socket, "the signature is invalid")
             return None
         if not self._admits(NodeId(key)):
             await _deny(socket, "this relay serves members only")
@@ -215,9 +229,9 @@ class Relay:
                 task.cancel()
             await asyncio.wait((pumping, pinging))
             for task in (pumping, pinging):
-                # A send that failed because the client had left is how its reading ended, too.
+                # A send fails if the client has disconnected, which also ended the read loop.
                 if not task.cancelled() and isinstance(task.exception(), ConnectionError):
-                    logger.debug("%s left: %s", short(client.node_id), task.exception())
+                    logger.debug("%s disconnected: %s", short(client.node_id), task.exception())
             self._left(client)
 
     async def _read(self, client: _Client) -> None:
@@ -235,7 +249,7 @@ class Relay:
                 return
 
     def _take(self, client: _Client, message: WSMessage) -> bool:
-        """Act on one message; False when it is malformed."""
+        """Handle one message from a client. Return False if it is malformed."""
         data: bytes = message.data
         kind = data[0] if data else -1
         if kind in (CLIENT_DATAGRAM, CLIENT_BATCH):
@@ -270,7 +284,7 @@ class Relay:
         if self._clients.get(client.node_id) is not client:
             return
         del self._clients[client.node_id]
-        logger.debug("%s is gone", short(client.node_id))
+        logger.debug("%s disconnected", short(client.node_id))
         for other in self._clients.values():
             wrote = other.node_id in client.correspondents or client.node_id in other.correspondents
             if wrote and not other.put(bytes((ENDPOINT_GONE,)) + client.node_id):
@@ -295,14 +309,16 @@ async def _empty(_: web.Request) -> web.Response:
 
 
 class RelayUser(Protocol):
-    """What the links offer for relays."""
+    """The part of a node's links that adds and removes relays."""
 
     async def use_relay(self, url: str) -> bool: ...
     async def drop_relay(self, url: str) -> None: ...
 
 
 class Relaying:
-    """Keeps this node's relay and its use of others' relays as the contributions say."""
+    """Runs the relay that this node contributes, and keeps the node connected to relays that members
+    offer.
+    """
 
     def __init__(self, core: Callable[[], Core], links: RelayUser, settings: KeptSettings) -> None:
         self._settings = settings
@@ -314,31 +330,35 @@ class Relaying:
         self._used: dict[str, None] = {}
         self._looking: asyncio.Task[None] | None = None
         self._judged: dict[str, str | None] = {}
-        """By which URL each offered relay is asked; None for what is not on the Internet."""
+        """Maps each offered relay to the URL at which it is contacted, or to None if it is not public."""
         self._judged_s = time.monotonic()
         self.refused: list[str] = []
-        """The offered relays that are not used for that reason."""
+        """The offered relays that are not used because they are not on the public Internet."""
         self.problem = ""
-        """Why the relay that the owner contributes does not run."""
+        """Why this node's contributed relay is not running, or "" if there is no problem."""
 
     @property
     def at_introducer(self) -> str:
-        """The address of who is reached through the introducer; empty while none is used."""
+        """The `relay:URL` address of the configured external relay, or "" if none is in use."""
         url = self._judged.get(self._settings.now.introducer)
         return RELAY_PREFIX + url if url else ""
 
     async def start(self, url: str) -> None:
-        """Run this node's relay if `url` names one, and begin to look for others'.
+        """Start this node's relay if `url` is not empty, and start looking for other members' relays.
 
-        A relay that cannot run, as when another program has its port, does not keep the node from starting: it is
-        tried again and again, and `problem` tells why.
+        If the relay cannot start, for example because its port is taken, the node still starts. The relay is
+        retried periodically, and `problem` gives the reason.
         """
         self._url = url
         await self._try_again()
         self._looking = asyncio.create_task(self._look(), name="relays")
 
     async def contribute(self, url: str) -> None:
-        """The owner decided anew. Raises `CollaError` (`bad_relay`, `port_in_use`), and then all stays as it was."""
+        """Change the URL of this node's relay, starting or restarting it as needed. An empty URL stops it.
+
+        Raises:
+            CollaError: `bad_relay` or `port_in_use`. Nothing is changed in that case.
+        """
         if url == self._url and not self.problem:
             return
         port = relay_port(url) if url else 0
@@ -346,13 +366,14 @@ class Relaying:
         if self._relay is None or self._relay.port != port:
             new = await self._run(port) if url else None
             old, self._relay = self._relay, new
-        # Before the old one ends, which may take a while: `_look` would run it again.
+        # Set this before closing the old relay, which can be slow. Otherwise `_reconcile_loop` would restart
+        # it.
         self._url, self.problem = url, ""
         if old is not None:
             await old.close()
 
     async def close(self) -> None:
-        """Stop looking, stop relaying."""
+        """Stop looking for relays, remove the router's port mapping, and stop this node's relay."""
         if self._looking is not None:
             self._looking.cancel()
             await asyncio.gather(self._looking, return_exceptions=True)
@@ -361,7 +382,7 @@ class Relaying:
             await self._relay.close()
 
     async def _open_at_router(self, port: int) -> None:
-        """Have this TCP port open (0: none), and no other."""
+        """Map this TCP port on the router and remove any other mapping of the relay. Port 0 maps nothing."""
         if self._at_router is not None and self._at_router.port != port:
             await self._at_router.close()
             self._at_router = None
@@ -375,14 +396,14 @@ class Relaying:
         return relay
 
     async def _try_again(self) -> None:
-        """Run the contributed relay if it does not run yet."""
+        """Start the contributed relay if it is not running."""
         if not self._url or self._relay is not None:
             return
         try:
             self._relay = await self._run(relay_port(self._url))
         except CollaError as error:
             if str(error) != self.problem:
-                logger.error("the relay does not run: %s", error)
+                logger.error("cannot start the relay: %s", error)
             self.problem = str(error)
         else:
             self.problem = ""
@@ -399,10 +420,10 @@ class Relaying:
                 del self._used[url]
                 await self._links.drop_relay(url)
             for url in [url for url in wanted if url not in self._used]:
-                # One that does not answer yet is kept as well: the links go on trying until it is dropped.
+                # A relay that does not respond yet is recorded too. The links retry it until it is dropped.
                 self._used[url] = None
                 online = await self._links.use_relay(url)
-                logger.info("the relay %s %s", url, "is used" if online else "does not answer yet")
+                logger.info("the relay %s %s", url, "is in use" if online else "is not responding yet")
             if self._relay is not None:
                 await self._relay.recheck()
             await asyncio.sleep(LOOK_S)
@@ -414,21 +435,23 @@ class Relaying:
             self._judged, self._judged_s = {}, time.monotonic()
         for url in offered:
             if url not in self._judged and len(self._judged) < OFFERS_MAX:
-                # A resolver that fails once takes no relay away.
+                # A single DNS failure must not remove a relay.
                 self._judged[url] = await relay_outside(url) or before.get(url)
         asked = {url: self._judged.get(url) or (url if own else None) for url, own in offered.items()}
         self.refused = [url for url in asked if asked[url] is None and url in self._judged]
         return list(dict.fromkeys(filter(None, asked.values())))[:RELAYS_MAX]
 
     def _offered(self) -> dict[str, bool]:
-        """The introducer, then the relays of present computers, sorted, and whether this node's own member offers each."""
+        """Map the external relay, then the sorted relays of online nodes, to whether this node's member
+        offers each.
+        """
         core = self._core()
         me, owner_of = core.identity.node, core.membership.owner_of
         urls: dict[str, bool] = {}
         for node in core.presence.present():
             entry = core.presence.entry(node)
             url = entry.announcement.contribution.relay if entry is not None else ""
-            # Where this computer's own relay does not run, another program may listen.
+            # If this node's relay is not running, another program may be listening on its port.
             if url and not (node == me and self.problem):
                 urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
         introducer = self._settings.now.introducer
@@ -436,8 +459,8 @@ class Relaying:
 
 
 def relay_port(url: str) -> int:
-    """The TCP port of a relay's URL. Raises `CollaError("bad_relay")`."""
+    """Return the TCP port of a relay URL. Raises `CollaError` (`bad_relay`) if it is not an HTTP(S) URL."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise CollaError("bad_relay", f"{url!r} is no URL of a relay.", "Use one as http://203.0.113.7:3340.")
+        raise CollaError("bad_relay", f"{url!r} is not a valid relay URL.", "Use a URL such as http://203.0.113.7:3340.")
     return parts.port or (443 if parts.scheme == "https" else 80)

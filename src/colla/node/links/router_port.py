@@ -1,9 +1,14 @@
-"""Keeps one port of this computer open at the home's router: by PCP (RFC 6887), NAT-PMP (RFC 6886) or UPnP-IGD.
+"""Maintains a port mapping on the local router through PCP (RFC 6887), NAT-PMP (RFC 6886) or UPnP-IGD.
 
-The same number outside as inside if the router agrees, so that tickets stay good across restarts. It is asked for again every
-two minutes, since routers restart and get other addresses, and taken back at the end. Invariants: only the router of the default
-route is asked, where the system tells it (Linux; elsewhere whoever answers UPnP's search, and only at its own address); a port
-counts as open only at a public address; with `COLLA_PORT_MAPPING=off` in the environment no packet is sent.
+The external port equals the internal one if the router allows it, so that invites stay valid across restarts.
+The mapping is renewed every two minutes, because routers restart and change addresses, and it is removed on
+shutdown.
+
+Invariants:
+- On Linux, only the default route's router is contacted. Elsewhere, the device that answers the UPnP search
+  is contacted, and only at its own address.
+- A port counts as open only if its external address is public.
+- With `COLLA_ROUTER=off` in the environment, no packet is sent.
 """
 
 from __future__ import annotations
@@ -33,54 +38,64 @@ T = TypeVar("T")
 
 SWITCH = "COLLA_PORT_MAPPING"
 LIFETIME_S = 3600
-"""So long a port stays open after a power failure."""
+"""The lease of a mapping, which is how long the port stays open after a power failure."""
 RENEW_S = 120.0
 AGAIN_S = (5.0, 15.0, 60.0, 300.0)
-"""Pauses after rounds that opened nothing: a computer often wakes before its router."""
+"""The delays after consecutive failed rounds. A computer often starts before its router."""
 LOOK_S = 5.0
-"""How soon another network is noticed; no router makes this computer ask more often."""
+"""How often the default route is checked for changes. This is also the minimum interval between rounds."""
 TRIES_S = (0.25, 0.5, 1.0)
 HTTP_S = 5.0
 FIRST_ROUND_S = 4.0
 CLOSE_S = 0.5
 PAGE_BYTES_MAX = 128 * 1024
 OTHER_PORTS_MAX = 3
-"""Further numbers that are tried by UPnP when a housemate has ours."""
+"""How many other ports are tried through UPnP if another device on the LAN has mapped this one."""
 PMP_PORT = 5351
 SEARCH_AT = ("239.255.255.250", 1900)
 ROUTES, ROUTES6 = Path("/proc/net/route"), Path("/proc/net/ipv6_route")
 PORT_TAKEN, ONLY_FOR_GOOD = "718", "725"
-"""Refusals of UPnP."""
+"""UPnP error codes."""
 _SERVICE = re.compile(r"urn:schemas-upnp-org:service:WAN(IP|PPP)Connection:\d")
 
 _Way = Callable[[int], Awaitable[tuple[str, int, int]]]
-"""Asks for the port for so many seconds (0: no longer); returns the address outside, the port there and the seconds granted."""
+"""Requests a mapping for the given seconds, where 0 deletes it.
+
+Returns (external IP, external port, granted seconds).
+"""
 
 
 class Opening(msgspec.Struct, frozen=True):
-    """What came of asking the router; each is empty where it does not hold."""
+    """The result of asking the router to forward a port. Fields that do not apply are empty."""
 
     address: str = ""
-    """The public `ip:port` that leads to this computer."""
+    """The public `ip:port` that is forwarded to this node."""
     way: str = ""
-    """By which protocol: `PCP`, `NAT-PMP` or `UPnP`."""
+    """The protocol that created the mapping: `PCP`, `NAT-PMP` or `UPnP`."""
     guess: str = ""
-    """The router opens nothing, but tells its public address: that with our port, which most routers keep."""
+    """If the router maps nothing but reports its public IP: that IP with the local port, which most NATs
+    preserve.
+    """
     shared: str = ""
-    """The router's outside IP address where that is not public: a second router stands before it, often the provider's."""
+    """The router's external IP address if it is not public, which indicates double NAT or
+    carrier-grade NAT.
+    """
     address6: str = ""
-    """The `[ipv6]:port` that its firewall lets through (UDP only)."""
+    """The `[ipv6]:port` that the router's firewall admits, for UDP only."""
 
 
 class Route(msgspec.Struct, frozen=True):
-    """This computer's address on the way to the Internet, and its router's."""
+    """This node's IP address on its default route, and the address of that route's router."""
 
     own: str = ""
     router: str = ""
 
 
 class RouterPort:
-    """One port, from `start` to `close`. `opening` is how it stands; `changed` is called with each new one."""
+    """Keeps one port forwarded on the local router from `start` until `close`.
+
+    `mapping` holds the current result, and `on_changed` is called whenever it changes.
+    """
 
     def __init__(
         self,
@@ -89,39 +104,49 @@ class RouterPort:
         secret: bytes,
         changed: Callable[[Opening], None] = lambda _: None,
     ) -> None:
-        """`secret` is the same at each start, and not sent: by PCP, a port is given again only to who asked before."""
+        """`secret` must be stable across restarts, because PCP renews a mapping only for the same nonce.
+
+        It is not sent.
+        """
         self.port = self._outside_port = port
         self.opening = Opening()
         self.asks = False
-        """Whether the router is asked at all."""
+        """Whether the router is being contacted at all."""
         self._protocol = protocol
         self._nonce = digest(f"colla router {protocol} {port}".encode() + secret)[:12]
         self._changed = changed
         self._granted: dict[int, _Way] = {}
-        """By which way the port was opened last, for IP version 4 and 6."""
+        """Maps the IP version, 4 or 6, to the request that last succeeded."""
         self._pause_s = 0.0
         self._asked = asyncio.Event()
         self._chores = Chores()
 
     def start(self) -> None:
-        """Begin to ask. The caller heeds the owner's setting `router`."""
+        """Start requesting the mapping in the background.
+
+        The caller must check the `port_mapping` setting.
+        """
         if os.environ.get(SWITCH) != "off":
             self.asks = True
             self._chores.spawn(self._keep())
 
     @property
     def settled(self) -> bool:
-        """Whether `opening` tells what the router does, and not just that it has not answered yet."""
+        """Whether `mapping` is meaningful, because the first round has finished or port mapping is
+        disabled.
+        """
         return not self.asks or self._asked.is_set()
 
     async def asked(self) -> Opening:
-        """`opening`, once it is `settled` or `FIRST_ROUND_S` have passed."""
+        """Wait at most `FIRST_ROUND_S` seconds for the first round of requests, then return the current
+        mapping.
+        """
         if not self.settled:
             await _tried(asyncio.wait_for, self._asked.wait(), FIRST_ROUND_S)
         return self.opening
 
     async def close(self) -> None:
-        """Take the port back. A router that does not answer is not waited for."""
+        """Stop renewing and delete the mapping, waiting only briefly for the router."""
         await self._chores.end()
         granted, self._granted, self.opening = self._granted, {}, Opening()
         await asyncio.gather(*(_tried(asyncio.wait_for, way(0), CLOSE_S) for way in granted.values()))
@@ -136,7 +161,7 @@ class RouterPort:
             if opening != self.opening:
                 self.opening = opening
                 opened = opening.address or address6 or "nothing"
-                logger.info("for %s port %d the router opened %s", self._protocol, self.port, opened)
+                logger.info("router mapping for %s port %d: %s", self._protocol, self.port, opened)
                 self._changed(opening)
             self._asked.set()
             failures = 0 if opening.address else min(failures + 1, len(AGAIN_S))
@@ -150,7 +175,7 @@ class RouterPort:
     async def _open(self, route: Route) -> Opening:
         if not route.own or is_public(route.own):
             return Opening()
-        # What changes nothing is asked at once, so that a silent router is waited for only once.
+        # Run the read-only queries concurrently, so that a silent router causes only one timeout.
         telling = self._chores.spawn(_tried(_pmp_outside, route))
         searching = self._chores.spawn(_tried(_find_upnp, route))
         try:
@@ -192,7 +217,7 @@ class RouterPort:
         answer = await _ask(route, request)
         head, result, granted_s, nonce, port, packed = struct.unpack_from("!2sxBI16x12s6xH16s", answer)
         if head != b"\x02\x81" or result or nonce != self._nonce:
-            raise ValueError(f"PCP is refused with {result}")
+            raise ValueError(f"the PCP request failed with result code {result}")
         outside = IPv6Address(packed)
         return str(outside.ipv4_mapped or outside), port, granted_s
 
@@ -201,7 +226,7 @@ class RouterPort:
         request = struct.pack("!xB2xHHI", kind, self.port, lifetime_s and self._outside_port, lifetime_s)
         code, result, inner, port, granted_s = struct.unpack_from("!HH4xHHI", await _ask(route, request))
         if code != 128 + kind or result or inner != self.port:
-            raise ValueError(f"NAT-PMP is refused with {result}")
+            raise ValueError(f"the NAT-PMP request failed with result code {result}")
         return outside, port, granted_s
 
     async def _upnp(self, route: Route, control: _Control, lifetime_s: int) -> tuple[str, int, int]:
@@ -223,15 +248,18 @@ class RouterPort:
                 port = port + 1 if port < 65535 else 1024
             else:
                 break
-        raise ValueError(f"UPnP is refused with {refusal!r}")
+        raise ValueError(f"the UPnP request failed with error code {refusal!r}")
 
 
 async def _tried(ask: Callable[..., Awaitable[T]], *about: object) -> T | None:
-    """None where the router is silent, refuses or talks nonsense: most speak one of the protocols at best."""
+    """Run a request, or return None on a timeout, refusal or invalid response.
+
+    Most routers support one protocol at best.
+    """
     try:
         return await ask(*about)
     except (OSError, ValueError, struct.error, aiohttp.ClientError) as error:
-        logger.debug("asking the router: %r", error)
+        logger.debug("router request failed: %r", error)
         return None
 
 
@@ -241,7 +269,7 @@ async def _tried(ask: Callable[..., Awaitable[T]], *about: object) -> T | None:
 async def _pmp_outside(route: Route) -> str:
     code, result, packed = struct.unpack_from("!HH4x4s", await _ask(route, bytes(2)))
     if code != 128 or result:
-        raise ValueError(f"NAT-PMP tells no address: {result}")
+        raise ValueError(f"the NAT-PMP address query failed with result code {result}")
     return str(IPv4Address(packed))
 
 
@@ -266,14 +294,14 @@ async def _repeat(send: Callable[[], object], receive: Callable[[], Awaitable[T]
                 return await receive()
         except TimeoutError:
             continue
-    raise TimeoutError("no answer")
+    raise TimeoutError("no response")
 
 
 # -- UPnP ---------------------------------------------------------------------------------------------------
 
 
 class _Control(msgspec.Struct, frozen=True):
-    """Where a router takes orders for one of its connections, and its address on that."""
+    """The UPnP control endpoint of one WAN connection of a router, and that connection's external IP."""
 
     url: str
     service: str
@@ -297,17 +325,17 @@ async def _find_upnp(route: Route) -> _Control:
         (_element(one, "serviceType"), _element(one, "controlURL")) for one in page.split("<service>")
     ]
     controls = [_Control(urljoin(url, path), kind) for kind, path in described if _SERVICE.fullmatch(kind)]
-    # Routers for DSL describe two connections, of which one is up.
+    # DSL routers describe two connections, of which only one is up.
     for control in controls[:2]:
         if _is_at(control.url, urlsplit(url).hostname or ""):
             outside = _element((await control.call("GetExternalIPAddress", {}))[1], "NewExternalIPAddress")
             if outside not in ("", "0.0.0.0"):
                 return _Control(control.url, control.service, str(IPv4Address(outside)))
-    raise ValueError("UPnP tells no address")
+    raise ValueError("the router reports no external address through UPnP")
 
 
 async def _search(route: Route) -> str:
-    """The URL at which the router describes itself."""
+    """Find the router with an SSDP search and return the URL of its device description."""
     question = (
         f'M-SEARCH * HTTP/1.1\r\nHOST: {join(*SEARCH_AT)}\r\nMAN: "ssdp:discover"\r\nMX: 1\r\n'
         "ST: urn:schemas-upnp-org:device:InternetGatewayDevice:1\r\n\r\n"
@@ -319,7 +347,7 @@ async def _search(route: Route) -> str:
             found = re.search(r"(?im)^location: *(\S+)", answer.decode(errors="replace"))
             if found and route.router in ("", sender) and _is_at(found[1], sender):
                 return found[1]
-            await asyncio.sleep(0)  # Receiving does not pause while packets wait.
+            await asyncio.sleep(0)  # Yield, because receiving does not suspend while packets are queued.
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as searching:
         searching.setblocking(False)
@@ -350,11 +378,15 @@ async def _fetch(
     return response.status, page.decode(errors="replace")
 
 
-# -- where the router is ----------------------------------------------------------------------------------------
+# -- default routes
+# ---------------------------------------------------------------------------------------------
 
 
 def default_routes() -> tuple[Route, Route]:
-    """For IPv4 and IPv6; empty where no router leads to the Internet."""
+    """Return the IPv4 and IPv6 default routes.
+
+    The fields of a route are empty if it is missing or unknown.
+    """
     if not ROUTES.exists():
         return Route(_own_ip("192.0.2.1")), Route()
     rows = [line.split() for line in ROUTES.read_text().splitlines()[1:]]
@@ -374,7 +406,10 @@ def default_routes() -> tuple[Route, Route]:
 
 
 def _own_ip(towards: str) -> str:
-    """This computer's address on the way there, empty if there is no way; nothing is sent."""
+    """Return the local IP address used to reach `destination`, or "" if there is no route.
+
+    Nothing is sent.
+    """
     try:
         with socket.socket(socket.AF_INET6 if ":" in towards else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((towards, PMP_PORT))

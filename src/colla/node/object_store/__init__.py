@@ -1,4 +1,4 @@
-"""Objects on this computer's disk: `ObjectStore` keeps them, `transfer` gives them to other nodes and fetches them from there."""
+"""Content-addressed object storage: `ObjectStore` manages the local disk, and `transfer` the network."""
 
 from colla.node.object_store.chunk_store import (
     ChunkNotHeld,

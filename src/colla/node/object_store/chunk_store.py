@@ -1,14 +1,16 @@
-"""The chunks and objects on one disk: the blocking heart of the object store, and what can go wrong with them.
+"""The blocking, thread-safe core of the object store: content-addressed chunks on one disk.
 
-Owns a folder with `chunks/ab/abcd…` (one file a chunk, named by its BLAKE3), `held/` and `partial/` (an empty file
-per object, named by its id: the name is all the information, a rename all the transaction), `temporary/` and
-`quarantine/`.
+The store's directory contains `chunks/ab/abcd…` (one file per chunk, named by its BLAKE3 hash), `temporary/`,
+`quarantine/`, `held/` and `partial/`. The last two hold an empty marker file per object, named by its ID, so
+that one atomic rename marks an object complete.
 
-Invariants: a file under `chunks/` is whole, since it was written elsewhere, synchronised and renamed; a name in
-`held/` is durable only after all chunks of the object are; every read verifies; a chunk that anybody needs is never
-removed. After a crash, `open` finds what is there, and `sweep` removes the chunks that neither an object nor a put
-under way names, while those of objects under `partial/` wait for the fetch to go on. Thread-safe; nothing here is
-async.
+Invariants:
+- A file in `chunks/` is complete, because it was written elsewhere, synced and renamed.
+- A marker in `held/` becomes durable only after all chunks of its object.
+- Every read is verified, and a referenced chunk is never removed.
+
+After a crash, `open` scans the directory and `sweep` removes the chunks that no object or unfinished put
+references. Chunks of objects in `partial/` are retained so that their fetch can resume.
 """
 
 from __future__ import annotations
@@ -44,56 +46,61 @@ from colla.model.manifest import (
 from colla.node.durable_files import disk_errors, read_whole, remove_tree, sync_folder, write_durably
 
 QUARANTINED_MAX = 64
-"""Damaged chunks kept for whoever wants to look at them; the oldest go first."""
+"""How many corrupt chunks are retained for inspection. The oldest are deleted first."""
 DISK_LEFT_BYTES = 512 * 1024 * 1024
-"""A put that would leave less of the disk free is refused: everything else on this computer needs room as well."""
+"""A put is refused if it would leave less free disk space than this for the rest of the system."""
 
 
 class ChunkNotHeld(CollaError):
-    """The store does not have this chunk (`not_held`)."""
+    """The local store does not have the requested chunk (error code `not_held`)."""
 
     def __init__(self, chunk: ChunkId) -> None:
-        super().__init__("not_held", f"The chunk {short(chunk)} is not on this computer.")
+        super().__init__("not_held", f"The chunk {short(chunk)} is not stored on this node.")
         self.chunk = chunk
 
 
 class CorruptChunk(CollaError):
-    """The bytes on the disk are not those that were stored (`corrupt_chunk`); they were put aside."""
+    """A stored chunk does not match its hash and has been quarantined (error code `corrupt_chunk`)."""
 
     def __init__(self, chunk: ChunkId) -> None:
-        hint = "It is fetched again from another computer that holds it."
-        super().__init__("corrupt_chunk", f"The chunk {short(chunk)} is damaged on this disk.", hint)
+        hint = "It will be fetched again from another node that has a copy."
+        super().__init__("corrupt_chunk", f"The chunk {short(chunk)} is corrupt on this node's disk.", hint)
         self.chunk = chunk
 
 
 class ObjectIncomplete(CollaError):
-    """Not all of the object is on this computer (`object_incomplete`)."""
+    """Some chunks of the object are not stored on this node (error code `object_incomplete`)."""
 
     def __init__(self, object_id: ObjectId) -> None:
         hint = "Fetch it first."
-        super().__init__("object_incomplete", f"The object {short(object_id)} is not here as a whole.", hint)
+        super().__init__("object_incomplete", f"The object {short(object_id)} is not completely stored on this node.", hint)
         self.object = object_id
 
 
 class QuotaExceeded(CollaError):
-    """The object does not fit what the owner contributes of the disk (`quota_exceeded`)."""
+    """The object does not fit into the disk space that this node contributes (error code
+    `quota_exceeded`).
+    """
 
     def __init__(self, wanted_bytes: int, quota_bytes: int) -> None:
         message = (
-            f"{wanted_bytes:,} bytes do not fit the {quota_bytes:,} that this computer gives to objects."
+            f"Storing {wanted_bytes:,} bytes would exceed this node's object quota of {quota_bytes:,} bytes."
         )
-        super().__init__("quota_exceeded", message, "Contribute more disk, or remove objects.")
+        super().__init__("quota_exceeded", message, "Raise the quota with `colla node contribute --disk`, or remove objects.")
         self.quota_bytes = quota_bytes
 
 
 def disk_too_full(wanted_bytes: int, free_bytes: int) -> CollaError:
-    """What shall be put does not fit the disk of this computer (`disk_full`)."""
-    message = f"This computer's disk is too full for {wanted_bytes:,} bytes more: {free_bytes:,} are free."
-    return CollaError("disk_full", message, "Free some space, or put it on another computer.")
+    """Build the `disk_full` error for a put that does not fit on this node's disk."""
+    message = f"This node's disk is too full to store {wanted_bytes:,} more bytes: only {free_bytes:,} are free."
+    return CollaError("disk_full", message, "Free some disk space, or run the command on another node.")
 
 
 class HolderOutcome(msgspec.Struct, frozen=True):
-    """What one holder gave during a fetch; `failure` says why it was dropped, `lied` that its bytes were wrong."""
+    """How many chunks and bytes one node supplied during a fetch.
+
+    `failure` says why it was dropped, if it was.
+    """
 
     node: NodeId
     chunks: int
@@ -103,7 +110,10 @@ class HolderOutcome(msgspec.Struct, frozen=True):
 
 
 class FetchFailed(CollaError):
-    """No holder could give what is missing (`fetch_failed`). What did arrive is kept for the next try."""
+    """No node could supply the missing chunks (error code `fetch_failed`).
+
+    Received chunks are kept for a retry.
+    """
 
     def __init__(self, reason: str, holders: tuple[HolderOutcome, ...]) -> None:
         super().__init__("fetch_failed", f"The object could not be fetched: {reason}.", "Try again later.")
@@ -113,7 +123,7 @@ class FetchFailed(CollaError):
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """A chunk was found damaged or gone, and what that makes incomplete."""
+    """A report that a chunk is corrupt or missing, with the objects that are now incomplete."""
 
     chunk: ChunkId
     why: str
@@ -122,9 +132,10 @@ class Damage:
 
 @dataclass(slots=True)
 class Holding:
-    """One object on this disk; not `complete` while its fetch goes on or a chunk is damaged.
+    """The local state of one object. It is not `complete` while it is being fetched or has a corrupt chunk.
 
-    `chunks` has what is known to belong to it, its manifests included; `learned` tells that this is all of it.
+    `chunks` maps its known chunks, including manifests, to their sizes. `chunks_known` says whether that list
+    is complete.
     """
 
     object: ObjectId
@@ -136,10 +147,12 @@ class Holding:
 
 
 class Holdings:
-    """What the disk holds, in memory: chunks with their lengths, objects, and how many need each chunk. No input or output.
+    """The in-memory index of a chunk store: chunk sizes, objects and reference counts. It performs no I/O.
 
-    `ChunkStore` calls it under its lock and rebuilds it at every start. Invariant: `needed[chunk]` is the number of
-    objects that name the chunk plus the number of puts under way that do; the chunk may be removed only when it is 0.
+    `ChunkStore` uses it under its lock and rebuilds it at startup.
+
+    Invariant: `reference_counts[chunk]` is the number of objects and unfinished puts that use the chunk. The
+    chunk may be removed only when that number is 0.
     """
 
     def __init__(self) -> None:
@@ -149,20 +162,20 @@ class Holdings:
         self.needed: dict[ChunkId, int] = {}
 
     def add_present(self, chunk: ChunkId, size: int) -> None:
-        """The chunk's file exists; counts once."""
+        """Record that the chunk's file exists and has `size` bytes. Idempotent."""
         self.present_bytes += size - self.present.get(chunk, 0)
         self.present[chunk] = size
 
     def remove_present(self, chunk: ChunkId) -> None:
-        """The chunk's file is gone."""
+        """Record that the chunk's file no longer exists."""
         self.present_bytes -= self.present.pop(chunk, 0)
 
     def need(self, chunk: ChunkId) -> None:
-        """One more needs the chunk."""
+        """Increment the chunk's reference count."""
         self.needed[chunk] = self.needed.get(chunk, 0) + 1
 
     def release(self, chunk: ChunkId) -> bool:
-        """One fewer needs the chunk; whether nobody does now."""
+        """Decrement the chunk's reference count, and return whether it has reached zero."""
         left = self.needed[chunk] - 1
         if left:
             self.needed[chunk] = left
@@ -171,29 +184,36 @@ class Holdings:
         return not left
 
     def extend(self, holding: Holding, chunks: Iterable[Chunk]) -> None:
-        """The object turned out to consist of these chunks as well (size 0: not known yet). Raises `BadManifest`."""
+        """Add `chunks` to the object's chunk list and reference them. A size of 0 means not yet known.
+
+        Raises:
+            BadManifestError: A chunk is listed with two different sizes.
+        """
         for chunk in chunks:
             known = holding.chunks.get(chunk.id)
             if known and chunk.size and known != chunk.size:
-                raise BadManifest("The manifest gives one chunk two lengths.")
+                raise BadManifest("The manifest lists the same chunk with two different sizes.")
             if known is None:
                 self.need(chunk.id)
             holding.chunks[chunk.id] = chunk.size or known or 0
 
     def missing(self, holding: Holding) -> list[Chunk]:
-        """The known chunks of the object that are not present."""
+        """Return the object's known chunks that are not on disk."""
         return [Chunk(chunk, size) for chunk, size in holding.chunks.items() if chunk not in self.present]
 
     def naming(self, chunk: ChunkId) -> list[Holding]:
-        """The objects that need the chunk."""
+        """Return the objects that contain the chunk."""
         return [holding for holding in self.objects.values() if chunk in holding.chunks]
 
 
 class ChunkStore:
-    """Keeps the disk and `Holdings` the same. Every method may raise `CollaError` (`disk_full`, `unreadable`, `disk_failed`)."""
+    """Stores content-addressed chunks and objects in a directory. Blocking and thread-safe.
+
+    Every method may raise `CollaError`: `disk_full`, `unreadable` or `disk_failed`.
+    """
 
     def __init__(self, folder: Path, quota_bytes: int, on_damage: Callable[[Damage], None]) -> None:
-        """`on_damage` is called on the thread that found the damage, under no lock."""
+        """`on_corruption` is called without any lock held, on the thread that found the corruption."""
         self.folder = folder
         self.quota_bytes = quota_bytes
         self._on_damage = on_damage
@@ -208,7 +228,10 @@ class ChunkStore:
     # -- opening ----------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Create or read the folder, notice what is gone. Call once, first; then `sweep`."""
+        """Create or scan the store's directory and report missing chunks.
+
+        Call this once, first, and then `sweep`.
+        """
         with disk_errors(self.folder):
             self._make_folders()
             for left in (self.folder / "temporary").iterdir():
@@ -226,7 +249,7 @@ class ChunkStore:
 
     def _find_chunks(self) -> None:
         for folder in sorted((self.folder / "chunks").iterdir()):
-            # A process that was killed may have left names that are not on the disk yet.
+            # A killed process may have left directory entries that are not durable yet.
             self._folders[folder] = self._unsynced[folder] = None
             with os.scandir(folder) as entries:
                 for entry in entries:
@@ -250,7 +273,8 @@ class ChunkStore:
             self._holdings.objects[holding.object] = holding
             self._holdings.extend(holding, [Chunk(ChunkId(holding.object), 0)])
         with contextlib.suppress(CorruptChunk, ChunkNotHeld, BadManifest):
-            # What is unreadable counts as missing below; the read has put it aside and told.
+            # An unreadable manifest counts as missing below. The read has already quarantined and reported
+            # it.
             self._learn(holding)
         wrong = [
             chunk
@@ -263,13 +287,14 @@ class ChunkStore:
         if not missing or not holding.complete:
             return []
         self._move_marker(holding, complete=False)
-        return [Damage(chunk.id, "gone or cut short", (holding.object,)) for chunk in missing]
+        return [Damage(chunk.id, "its file is missing or truncated", (holding.object,)) for chunk in missing]
 
     def sweep(self) -> int:
-        """Remove chunks that nobody needs, as a crash leaves them; how many."""
+        """Remove unreferenced chunks, such as those left by a crash, and return how many there were."""
         with self._lock, disk_errors(self.folder):
             if not all(holding.learned for holding in self._holdings.objects.values()):
-                # An object whose manifest is gone may need any of these, and its manifest can be fetched again.
+                # An object whose manifest is missing may need any of these chunks, and the manifest can be
+                # fetched again.
                 return 0
             orphans = [chunk for chunk in self._holdings.present if chunk not in self._holdings.needed]
             for chunk in orphans:
@@ -279,9 +304,13 @@ class ChunkStore:
     # -- chunks -----------------------------------------------------------------------------------------------
 
     def add(self, chunk: ChunkId, data: bytes) -> bool:
-        """Make `data`, whose hash is `chunk`, durable. False if nobody needs it any more: then it is not kept.
+        """Durably store `data`, whose hash must be `chunk`. An existing corrupt copy is repaired.
 
-        A chunk that is there already is compared, and mended if it was damaged. Raises `QuotaExceeded`.
+        Returns:
+            False if nothing references the chunk anymore. It is not stored in that case.
+
+        Raises:
+            QuotaExceededError: The chunk does not fit into the quota.
         """
         with self._lock:
             present = chunk in self._holdings.present
@@ -301,12 +330,14 @@ class ChunkStore:
                 self._reserved_bytes -= reserved
 
     def read(self, chunk: ChunkId, *, from_disk: bool = False) -> bytes:
-        """The bytes of a chunk, verified. Raises `ChunkNotHeld` or `CorruptChunk`.
+        """Return a chunk's data after verifying its hash. `from_disk` bypasses the OS page cache.
 
-        `from_disk`: not as the system remembers them from the last time, but as they lie on the disk now.
+        Raises:
+            ChunkMissingError: The chunk is not stored here.
+            CorruptChunkError: The chunk is unreadable or does not match its hash.
         """
         path = self._path(chunk)
-        why = "its bytes changed"
+        why = "its data does not match its hash"
         try:
             data = read_whole(path, from_disk=from_disk)
         except FileNotFoundError:
@@ -320,38 +351,48 @@ class ChunkStore:
         raise CorruptChunk(chunk)
 
     def need(self, chunk: ChunkId) -> None:
-        """Keep the chunk, present or not, until `release`."""
+        """Add a reference that protects the chunk from removal until `release`.
+
+        The chunk need not exist yet.
+        """
         with self._lock:
             self._holdings.need(chunk)
 
     def release(self, chunk: ChunkId) -> None:
-        """The end of `need`: a chunk that nobody needs is removed."""
+        """Drop a reference added by `retain`, and remove the chunk if that was the last one."""
         with self._lock, disk_errors(self.folder):
             if self._holdings.release(chunk):
                 self._remove_chunk(chunk)
 
     def has_chunk(self, chunk: ChunkId) -> bool:
-        """Whether the chunk is on the disk."""
+        """Return whether the chunk is stored here, without verifying it."""
         return chunk in self._holdings.present
 
     def chunks(self) -> list[ChunkId]:
-        """All chunks on the disk, sorted."""
+        """Return the sorted IDs of all stored chunks."""
         with self._lock:
             return sorted(self._holdings.present)
 
     # -- objects ----------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
-        """Refuse a put that cannot fit, before it begins. Raises `QuotaExceeded`, `CollaError` (`disk_full`)."""
+        """Check in advance that a put of `total_bytes` can fit.
+
+        Raises:
+            CollaError: `quota_exceeded` or `disk_full` if it cannot.
+        """
         if total_bytes > max(self.quota_bytes, self._holdings.present_bytes):
             raise QuotaExceeded(total_bytes, self.quota_bytes)
         free_bytes = shutil.disk_usage(self.folder).free
-        # What is here of it already (a put that goes on, a file put again) takes no more room.
+        # Chunks that are already stored, as in a resumed or repeated put, need no additional space.
         if total_bytes > self._holdings.present_bytes + free_bytes - DISK_LEFT_BYTES:
             raise disk_too_full(total_bytes, free_bytes)
 
     def begin(self, object_id: ObjectId) -> bool:
-        """Remember durably that the object is wanted here, so that what arrives of it is kept. True if it is new."""
+        """Durably register an object for fetching, so that its chunks are retained.
+
+        Return True if it is new.
+        """
         with self._lock, disk_errors(self.folder):
             if object_id in self._holdings.objects:
                 return False
@@ -362,10 +403,15 @@ class ChunkStore:
             return True
 
     def missing(self, object_id: ObjectId) -> list[Chunk]:
-        """What has to be fetched next: the manifest (its size unknown: 0), those of its parts, or the chunks.
+        """Return the chunks to fetch next, or an empty list if the object is complete.
 
-        Empty when nothing is missing. Raises `BadManifest` if the object breaks the rules, `ObjectIncomplete`
-        if it was not begun, `QuotaExceeded` if what is missing does not fit.
+        The manifest comes first (with size 0, meaning unknown), then the manifests of any parts, then the
+        data chunks.
+
+        Raises:
+            BadManifestError: The object's manifest is invalid.
+            ObjectIncompleteError: `begin` was not called for the object.
+            QuotaExceededError: The missing chunks do not fit into the quota.
         """
         with self._lock:
             holding = self._holding(object_id)
@@ -377,14 +423,19 @@ class ChunkStore:
         return missing
 
     def finish(self, object_id: ObjectId) -> Holding:
-        """Declare the object whole, durably; what is known of it. Raises `ObjectIncomplete` or `BadManifest`."""
+        """Durably mark the object as complete and return its local state.
+
+        Raises:
+            ObjectIncompleteError: Chunks are missing.
+            BadManifestError: The manifest is invalid or does not match the chunks.
+        """
         with self._lock:
             holding = self._holding(object_id)
         if self.missing(object_id):
             raise ObjectIncomplete(object_id)
         for chunk, size in holding.chunks.items():
             if size != self._holdings.present.get(chunk):
-                raise BadManifest("A chunk is not as long as the manifest says.")
+                raise BadManifest("A chunk's size does not match the manifest.")
         if isinstance(self.manifest(object_id), PartsManifest):
             join_parts(list(self.folders(object_id)))
         self._sync()
@@ -396,7 +447,10 @@ class ChunkStore:
         return holding
 
     def hold(self, built: Built) -> None:
-        """A put is done: all chunks were added and are still needed by the caller. Raises as `finish`."""
+        """Register the result of a put as a complete object. Raises like `finish`.
+
+        The caller must have added all of its chunks and must still hold references to them.
+        """
         with self._lock:
             entered = built.object not in self._holdings.objects
             if entered:
@@ -409,12 +463,15 @@ class ChunkStore:
             raise
 
     def delete(self, object_id: ObjectId) -> bool:
-        """Forget the object and remove the chunks that nothing else needs. False if it was not here."""
+        """Delete the object and the chunks that nothing else references.
+
+        Return False if it was not stored here.
+        """
         with self._lock, disk_errors(self.folder):
             holding = self._holdings.objects.pop(object_id, None)
             if holding is None:
                 return False
-            # The name goes first: a crash in between leaves chunks that the next start removes.
+            # Remove the marker first. A crash then only leaves chunks, which the next start removes.
             marker = self._marker(object_id, holding.complete)
             marker.unlink(missing_ok=True)
             sync_folder(marker.parent)
@@ -423,25 +480,29 @@ class ChunkStore:
         return True
 
     def objects(self) -> list[Holding]:
-        """All objects, whole or partial, by id."""
+        """Return all complete and partial objects, sorted by ID."""
         with self._lock:
             return sorted(self._holdings.objects.values(), key=lambda holding: holding.object)
 
     def is_complete(self, object_id: ObjectId) -> bool:
-        """Whether all of the object is here."""
+        """Return whether all chunks of the object are stored here."""
         holding = self._holdings.objects.get(object_id)
         return holding is not None and holding.complete
 
     def present_bytes(self) -> int:
-        """What all chunks take, in bytes."""
+        """Return the total size of all stored chunks, in bytes."""
         return self._holdings.present_bytes
 
     def manifest(self, object_id: ObjectId) -> Manifest:
-        """The object's manifest, verified. Raises as `read`, and `BadManifest`."""
+        """Read, verify and decode the object's manifest. Raises like `read`, or `BadManifestError`."""
         return decode_manifest(self.read(ChunkId(object_id)))
 
     def folders(self, object_id: ObjectId) -> Iterator[FolderManifest]:
-        """The folder manifests of which a folder object consists, in path order, one at a time."""
+        """Yield the manifests that make up a directory object, in path order.
+
+        Raises:
+            CollaError: The object is a single file, or a manifest is missing or invalid.
+        """
         manifest = self.manifest(object_id)
         if isinstance(manifest, FolderManifest):
             yield manifest
@@ -449,9 +510,10 @@ class ChunkStore:
             for part in manifest.parts:
                 yield decode_part(self.read(part.manifest.id), part)
         else:
-            raise CollaError("not_a_directory", "The object is a single file, not a folder.")
+            raise CollaError("not_a_directory", "The object is a single file, not a directory.")
 
-    # -- inside -----------------------------------------------------------------------------------------------
+    # -- helpers
+    # ----------------------------------------------------------------------------------------------
 
     def _enter(self, object_id: ObjectId) -> None:
         holding = Holding(object_id, False)
@@ -459,7 +521,7 @@ class ChunkStore:
         self._holdings.extend(holding, [Chunk(ChunkId(object_id), 0)])
 
     def _learn(self, holding: Holding) -> None:
-        """Find out what the object consists of, as far as its manifests are here."""
+        """Fill in the object's chunk list from those of its manifests that are stored here."""
         if holding.learned:
             return
         manifest = self.manifest(holding.object)
@@ -485,7 +547,7 @@ class ChunkStore:
         return holding
 
     def _check_room(self, more_bytes: int) -> None:
-        # A quota lowered below what is here already forbids only more.
+        # A quota that was lowered below the current usage only forbids growth.
         if more_bytes and self._holdings.present_bytes + self._reserved_bytes + more_bytes > self.quota_bytes:
             raise QuotaExceeded(more_bytes, self.quota_bytes)
 
@@ -514,11 +576,11 @@ class ChunkStore:
             return True
 
     def _sync(self) -> None:
-        """Wait until the names of all chunks are on the disk, whoever put them there."""
+        """Make the directory entries of all chunks durable, including those that other threads added."""
         with self._sync_lock, disk_errors(self.folder):
             for folder in list(self._unsynced):
                 with self._lock:
-                    # Before it is synchronised, so that a name that comes meanwhile enters it again.
+                    # Remove it before syncing, so that a chunk added meanwhile marks the directory again.
                     del self._unsynced[folder]
                 try:
                     sync_folder(folder)
@@ -531,7 +593,7 @@ class ChunkStore:
         with self._lock:
             vanished = chunk in self._holdings.present and not self._path(chunk).exists()
         if vanished:
-            self._damaged(chunk, "its file is gone")
+            self._damaged(chunk, "its file is missing")
 
     def _damaged(self, chunk: ChunkId, why: str) -> None:
         with self._lock, disk_errors(self.folder):

@@ -1,18 +1,19 @@
-"""Objects turned back into files: whole or not at all, and never writing into the store's own chunks. Blocking.
+"""Writes objects out as files, atomically, and implements the format of encrypted objects. Blocking.
 
-The files are written beside the target under a name of their own and renamed at the end, so that the target is always
-complete. They are copies, since a service could write through a hard link into the store, and read-only unless asked
-otherwise. They are not synchronised to the disk, which would cost seconds: instead a mark in the store's folder says
-in which boot of the computer they were written. In the same boot a target is used again when its files still have
-their lengths and none was touched since; after a reboot its bytes are compared with the manifest. Marks of unfinished
-targets tell the next start what to clean up.
+Files are written next to the target under a temporary name and then renamed, so a target is always complete.
+They are copies, because a service could modify the store through a hard link, and they are read-only by
+default.
 
-The content of a *sealed* object is one stream: the length of an index, the index (which files, how long), the files
-one after the other. The stream is cut into segments that are sealed one by one (`model/sealing.py`), each as long as
-fits a chunk, so that whoever keeps the object learns its length and nothing else. To everybody else it is a file
-object like any other: it is stored, moved, verified and healed without its key. Equal files sealed twice share
-nothing, since every put has a key of its own. What comes out of a stream was written by whoever had the key, and is
-judged like any other foreign folder.
+Syncing them would take seconds. Instead, a marker in the store's directory records the boot in which they
+were written. Within that boot, a target is reused if its file sizes match and no file has been touched. After
+a reboot, its contents are compared with the manifest. Markers of unfinished targets tell the next start what
+to clean up.
+
+An encrypted object is one stream: the length of an index, the index of file names and sizes, and the
+concatenated files. The stream is split into chunk-sized segments that are encrypted separately
+(`model/encryption.py`), so a holder learns only the total size. Without the key, it is an ordinary file
+object that can be stored, transferred, verified and repaired. Every put uses a new key, so identical files
+share no chunks. Decrypted contents are validated like any other untrusted directory.
 """
 
 from __future__ import annotations
@@ -57,25 +58,28 @@ from colla.node.durable_files import disk_errors, forget_cached, remove_tree, wr
 from colla.node.object_store.chunk_store import ChunkStore
 
 MARK_BYTES_MAX = 64 * 1024
-"""A mark holds two paths; anything longer is not ours."""
+"""A marker holds two paths, so a larger file is not a valid marker."""
 LINKS_MAX = 20_000
 LINKS_BYTES_MAX = 8 << 20
 LOCKS = 64
-"""Targets share this many locks: two that meet wait for each other without need, which is rare."""
+"""How many locks are shared among all targets. A collision only causes an unnecessary wait, and is rare."""
 _READ_ONLY = 0o444
 _WRITABLE = 0o644
 SEGMENT_BYTES = CHUNK_BYTES_MAX - TAG_BYTES
 INDEX_VERSION = 1
 INDEX_BYTES_MAX = 64 * 1024 * 1024
-"""The names of 200,000 files; checked before memory is taken."""
+"""Enough for the names of 200,000 files. The limit is checked before memory is allocated."""
 _LENGTH_BYTES = 4
 
 Take = Callable[[Piece], None]
-"""Takes a piece and makes it durable now or soon."""
+"""Receives a chunk and stores it durably, either immediately or in the background."""
 
 
 class _Mark(msgspec.Struct, frozen=True):
-    """What was written where, in which boot; `finished` once the target is in place."""
+    """Records which object was written where, and in which boot.
+
+    `finished` is set once the target is in place.
+    """
 
     target: str
     unfinished: str
@@ -85,7 +89,9 @@ class _Mark(msgspec.Struct, frozen=True):
 
 
 class Materialiser:
-    """Writes objects of one `ChunkStore` into folders; remembers them in `folder/materialised`."""
+    """Writes the objects of a `ChunkStore` out as files, and tracks them in the store's `materialised/`
+    directory.
+    """
 
     def __init__(self, chunk_store: ChunkStore) -> None:
         self._chunk_store = chunk_store
@@ -94,7 +100,10 @@ class Materialiser:
         self._boot = _boot()
 
     def open(self) -> None:
-        """Remove what a crash left unfinished, and the marks of targets that are gone. Call once, first."""
+        """Remove targets left unfinished by a crash, and stale markers.
+
+        Call this once, before any other method.
+        """
         with disk_errors(self._chunk_store.folder):
             self._marks.mkdir(exist_ok=True)
             for path in sorted(self._marks.iterdir()):
@@ -107,7 +116,10 @@ class Materialiser:
     def materialise(
         self, object_id: ObjectId, target: Path, *, replace: bool, bytes_max: int | None, links: bool = False
     ) -> None:
-        """Make `target` the folder (or the file) that the object is. See `ObjectStore.materialise`."""
+        """Atomically write the object to `target` as a read-only file or directory.
+
+        See `ObjectStore.materialize`.
+        """
         target = Path(os.path.abspath(target))  # noqa: PTH100 (keeps a link in the path a link)
         with self._lock_of(target), disk_errors(target):
             manifest = self._chunk_store.manifest(object_id)
@@ -126,9 +138,12 @@ class Materialiser:
     def give(
         self, object_id: ObjectId, target: Path, *, replace: bool, write: Callable[[Path], None] | None = None
     ) -> None:
-        """Write the object to where a person wants it, to keep and change: it is not looked after any more.
+        """Write the object to `target` as writable files that are not tracked afterward. Raises like
+        `materialize`.
 
-        `write` makes the files at the place that it is given, where the object is sealed. Raises as `materialise`.
+        Args:
+            write: For an encrypted object, a function that writes the decrypted files to the path that it is
+                given.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with self._lock_of(target), disk_errors(target):
@@ -143,7 +158,10 @@ class Materialiser:
             self._mark_path(target).unlink(missing_ok=True)
 
     def verify(self, object_id: ObjectId, target: Path) -> bool:
-        """Compare the bytes, whatever the mark says; files that were added do not matter. A damaged target loses its mark."""
+        """Return whether the files at `target` still have the object's contents, by reading them from disk.
+
+        Additional files are ignored. If the check fails, the target's marker is removed.
+        """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with disk_errors(target):
             try:
@@ -157,7 +175,7 @@ class Materialiser:
         return sound
 
     def remove(self, target: Path) -> None:
-        """Remove a target, read-only or not; nothing happens if it is not there."""
+        """Remove a materialized target, even if it is read-only. A missing target is ignored."""
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with self._lock_of(target), disk_errors(target):
             remove_tree(target)
@@ -182,7 +200,7 @@ class Materialiser:
             remove_tree(unfinished)
             mark_path.unlink()
             raise
-        # Written last: no file of an untouched target has changed after its mark.
+        # Written last, so that every file of an untouched target is older than its marker.
         mark_path.write_bytes(msgspec.msgpack.encode(msgspec.structs.replace(mark, finished=True)))
 
     def _write_files(self, object_id: ObjectId, place: Path, read_only: bool, links: bool = False) -> None:
@@ -209,7 +227,7 @@ class Materialiser:
                 made.chmod(0o555)
 
     def _is_intact(self, object_id: ObjectId, target: Path) -> bool:
-        """Whether the target is exactly the object: no file missing, changed or added."""
+        """Return whether the target matches the object exactly, with no file missing, changed or added."""
         if not self._has_files(object_id, target, self._written_this_boot(object_id, target)):
             return False
         manifest = self._chunk_store.manifest(object_id)
@@ -246,7 +264,11 @@ class Materialiser:
 
 
 def _make_links(place: Path) -> None:
-    """None leads out: each lies in a real folder, goes up through real folders only, and from there only down. Raises `BadManifest`."""
+    """Create the symbolic links that the object lists. Raises `BadManifestError` if one is invalid.
+
+    No link can escape: each lies in a real directory, ascends only through real directories, and then only
+    descends.
+    """
     try:
         with (place / LINKS_NAME).open("rb") as file:
             links = msgspec.json.decode(file.read(LINKS_BYTES_MAX), type=dict[str, str])
@@ -256,14 +278,15 @@ def _make_links(place: Path) -> None:
             check_path(path if target == "." else target)
             folders.update(Path(path).parents)
             if len(links) + len(folders) > LINKS_MAX:
-                raise BadManifest(f"A program has at most {LINKS_MAX} links, with the folders they lie in.")
-        # All folders first: a link in the place of one then fails, and none is ever followed.
+                raise BadManifest(f"A service may have at most {LINKS_MAX} symbolic links, including their parent directories.")
+        # Create all directories first. A link with the name of a directory then fails, so no link is ever
+        # followed.
         for folder in sorted(folders):
             (place / folder).mkdir(exist_ok=True)
         for path, target in links.items():
             (place / path).symlink_to("../" * path.count("/") + target)
     except (*UNDECODABLE, BadPath, FileExistsError) as error:
-        raise BadManifest(f"Its links cannot be made: {error}") from None
+        raise BadManifest(f"The object's symbolic links cannot be created: {error}") from None
 
 
 def _exists(target: Path) -> bool:
@@ -271,12 +294,12 @@ def _exists(target: Path) -> bool:
 
 
 def _taken(target: Path) -> CollaError:
-    hint = "Choose another place, or remove it."
-    return CollaError("target_exists", f"{target} exists and is something else.", hint)
+    hint = "Choose another path, or remove the existing one."
+    return CollaError("target_exists", f"{target} already exists with different contents.", hint)
 
 
 class _LastChunk:
-    """Reads chunks through the store, keeping the last: consecutive small files share one."""
+    """Reads chunks from the store and caches the last one, because consecutive small files share a chunk."""
 
     def __init__(self, chunk_store: ChunkStore) -> None:
         self._chunk_store = chunk_store
@@ -284,16 +307,16 @@ class _LastChunk:
         self._data = b""
 
     def read(self, piece: Slice) -> memoryview:
-        """The bytes of the slice. Raises `CollaError` as `ChunkStore.read`, `BadManifest`."""
+        """Return the bytes of a slice of a chunk. Raises like `ChunkStore.read`, or `BadManifestError`."""
         if piece.chunk.id != self._id:
             self._data, self._id = self._chunk_store.read(piece.chunk.id), piece.chunk.id
         if len(self._data) != piece.chunk.size:
-            raise BadManifest("A chunk is not as long as the manifest says.")
+            raise BadManifest("A chunk's size does not match the manifest.")
         return memoryview(self._data)[piece.start : piece.end]
 
 
 def _write_file(path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
-    # O_EXCL: on a disk that ignores case, a second name for the same file must fail, not overwrite.
+    # O_EXCL: on a case-insensitive file system, a colliding name must fail instead of overwriting a file.
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         for piece in pieces:
@@ -306,7 +329,10 @@ def _write_file(path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> 
 def _are_intact(
     files: Sequence[tuple[Path, int, bool | None]], chunks: tuple[Chunk, ...], unchanged_since_ns: int | None
 ) -> bool:
-    """Compare files (path, length, executable or either) with what the manifest says of them."""
+    """Return whether the files match the manifest.
+
+    Each is (path, size, executable or None to ignore that).
+    """
     for path, size, executable in files:
         try:
             status = path.stat(follow_symlinks=False)
@@ -339,7 +365,7 @@ def _same_bytes(paths: list[Path], chunks: tuple[Chunk, ...]) -> bool:
 
 
 def _between(root: Path, folder: Path) -> list[Path]:
-    """`folder` and its parents up to `root`, which is not among them."""
+    """Return `directory` and its parents below `root`."""
     return [folder, *(parent for parent in folder.parents if root in parent.parents)]
 
 
@@ -353,18 +379,22 @@ def _read_mark(path: Path) -> _Mark | None:
 
 
 def _boot() -> str:
-    """What names this run of the computer's kernel."""
+    """Return a string that identifies the current boot of the operating system."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return str(int(psutil.boot_time()))
 
 
-# -- sealed objects --------------------------------------------------------------------------------------------
+# -- encrypted objects
+# -----------------------------------------------------------------------------------------
 
 
 class Index(msgspec.Struct, frozen=True, array_like=True):
-    """What the stream holds. A single file is one entry with the path `file` and no `folder`."""
+    """The list of files at the start of an encrypted object.
+
+    A single file is one entry with the path `file`.
+    """
 
     version: Annotated[int, Meta(ge=1)]
     folder: bool
@@ -381,7 +411,7 @@ _index_decoder = msgspec.msgpack.Decoder(Index)
 
 
 class _Sealer:
-    """Cuts a stream into sealed segments and gives them to a `FileBuilder`."""
+    """Splits a stream into segments, encrypts them and passes them to a `FileBuilder`."""
 
     def __init__(self, cipher: ContentCipher, take: Take) -> None:
         self._cipher = cipher
@@ -392,7 +422,7 @@ class _Sealer:
 
     def feed(self, data: bytes) -> None:
         self._buffer += data
-        # One byte more than a segment: only the end knows which one is the last.
+        # Hold back a full segment until more data arrives, because the last segment is encrypted differently.
         while len(self._buffer) > SEGMENT_BYTES:
             self._seal(bytes(memoryview(self._buffer)[:SEGMENT_BYTES]), last=False)
             del self._buffer[:SEGMENT_BYTES]
@@ -417,9 +447,12 @@ def cut_sealed(
     cipher: ContentCipher,
     take: Take,
 ) -> Built:
-    """Seal these files, whose `contents` follow each other, and give every chunk to `take`, the manifest last.
+    """Encrypt files into one object and pass each chunk to `sink`, the manifest last.
 
-    A single file (no `folder`) is called `file`.
+    Args:
+        entries: The files. A single file must have the path `file`.
+        directory: Whether the object is a directory instead of a single file.
+        contents: The concatenated contents of the files, in pieces of any size.
     """
     check_entries(entries)
     check_size("", sum(entry.size for entry in entries))
@@ -432,10 +465,18 @@ def cut_sealed(
 
 
 class SealedReader:
-    """Reads a sealed object of a chunk store: its index first, then what `read` asks for, in order."""
+    """Decrypts an encrypted object sequentially.
+
+    `index` lists its files, and `read` returns their contents.
+    """
 
     def __init__(self, chunk_store: ChunkStore, manifest: FileManifest, cipher: ContentCipher) -> None:
-        """Raises as `ChunkStore.read`, and `BadManifest` for what is no sealed object, or not under this key."""
+        """Read the object's index.
+
+        Raises:
+            BadManifestError: The object is not a valid encrypted object, or the key is wrong.
+            CollaError: A chunk cannot be read. See `ChunkStore.read`.
+        """
         self._chunk_store = chunk_store
         self._chunks = manifest.chunks
         self._cipher = cipher
@@ -443,14 +484,14 @@ class SealedReader:
         self._buffer = memoryview(b"")
         length = int.from_bytes(b"".join(self.read(_LENGTH_BYTES)), "big")
         if length > INDEX_BYTES_MAX:
-            raise BadManifest("The index of the sealed object is too long.")
+            raise BadManifest("The index of the encrypted object is too large.")
         self.index = _read_index(b"".join(self.read(length)))
         content_bytes = sum(chunk.size - TAG_BYTES for chunk in self._chunks)
         if content_bytes != _LENGTH_BYTES + length + sum(entry.size for entry in self.index.entries):
-            raise BadManifest("The sealed files are not as long as their index says.")
+            raise BadManifest("The size of the encrypted object does not match its index.")
 
     def read(self, count: int) -> Iterator[bytes]:
-        """The next `count` bytes, in pieces."""
+        """Yield the next `count` decrypted bytes, in pieces."""
         while count:
             if not self._buffer:
                 self._buffer = memoryview(self._next())
@@ -461,19 +502,21 @@ class SealedReader:
 
     def _next(self) -> bytes:
         if self._place >= len(self._chunks):
-            raise BadManifest("The sealed object ends too early.")
+            raise BadManifest("The encrypted object is truncated.")
         chunk = self._chunks[self._place]
         last = self._place == len(self._chunks) - 1
         try:
             data = self._cipher.open(self._place, last, self._chunk_store.read(chunk.id))
         except UnsealError as error:
-            raise BadManifest(f"The object cannot be unsealed: {error}.", "not_unsealed") from None
+            raise BadManifest(f"The object cannot be decrypted: {error}.", "not_unsealed") from None
         self._place += 1
         return data
 
 
 def write_unsealed(reader: SealedReader, place: Path, on_bytes: Callable[[int], None]) -> None:
-    """Write the files of a sealed object to the new folder (or file) `place`; `on_bytes` is told of every piece."""
+    """Decrypt an object into the new file or directory `destination`, calling `on_bytes` with each piece's
+    size.
+    """
 
     def content(entry: Entry) -> Iterator[bytes]:
         for data in reader.read(entry.size):
@@ -495,11 +538,11 @@ def _read_index(data: bytes) -> Index:
             raise BadManifest("The object was encrypted by a newer colla.", "manifest_too_new", hint)
         index = _index_decoder.decode(data)
     except UNDECODABLE as error:
-        raise BadManifest(f"The index of the sealed object cannot be read: {error}.") from None
+        raise BadManifest(f"The index of the encrypted object cannot be decoded: {error}.") from None
     try:
         check_entries(index.entries)
     except BadPath as error:
         raise BadManifest(error.message) from None
     if not index.folder and len(index.entries) != 1:
-        raise BadManifest("A single file has more than one name.")
+        raise BadManifest("The index of a single-file object lists more than one file.")
     return index

@@ -1,21 +1,21 @@
-"""The object store of a node: objects on this computer's disk, put together from files, read, written out and looked after.
+"""The asynchronous object store of a node: it stores, reads, materializes and scrubs objects.
 
-What an object is, is said in `colla.model.manifest`; see `ChunkStore` for what is on the disk and what a crash can do to
-it: nothing.
+`colla.model.manifest` defines objects. `chunk_store.py` describes the crash-safe disk layout.
 
-Only regular files become part of an object. A symbolic link is followed if it leads to a file inside the same folder,
-and refused otherwise, as are sockets, pipes and devices: an object must not carry away what its owner did not put
-into the folder. A file that changes while it is read is an error, never a mixture.
+Only regular files become part of an object. A symbolic link is followed if it points to a file inside the
+same directory tree. Other links, sockets, pipes and devices are refused, so that an object never includes
+data from outside that tree. A file that changes while it is read causes an error.
 
-A put of many gigabytes must not begin anew because the node was killed in the middle. While it runs, a journal names
-every chunk that it stored (`puts/NAME`, 32 bytes each, appended); these chunks are needed, so that neither the
-clean-up at a start nor anybody else's deletion takes them. The next put of the same path finds them there. A sealed
-put keeps its content key beside the journal, since another key would give other chunks.
+Puts are resumable. A running put appends the 32-byte ID of each chunk to a journal (`puts/NAME`). The journal
+references these chunks, so neither the startup cleanup nor the deletion of another object removes them, and
+the next put of the same path reuses them. An encrypted put stores its content key next to the journal,
+because another key would produce different chunks.
 
-Invariants: all work on the disk happens on threads of the store's own, so that neither the loop nor other users of
-the default threads wait for a disk; a journal that nobody wrote to for `KEPT_S` is dropped, with its chunks, and at
-most `JOURNALS_MAX` are kept. A journal may lose its last entries in a power failure: then those chunks are stored
-again.
+Invariants:
+- All disk I/O runs on the store's own threads, so it blocks neither the event loop nor the default executor.
+- A journal that has not been written for `JOURNAL_RETENTION_S` is dropped with its chunks, and at most
+  `JOURNALS_MAX` are retained.
+- A power failure may lose a journal's last entries. Those chunks are then stored again.
 """
 
 from __future__ import annotations
@@ -71,24 +71,26 @@ from colla.node.object_store.materialiser import (
 )
 
 JOBS_AT_ONCE = 4
-"""Threads for puts, materialising and reads: more would only make the disk seek."""
+"""Threads for puts, materialization and reads. More would only cause disk seeks."""
 WRITES_AT_ONCE = 4
-"""Threads that write chunks: a file system commits those that wait at the same time together."""
+"""Threads that write chunks. File systems commit concurrent fsyncs together."""
 WRITES_WAITING_MAX = 8
-"""Chunks in memory per put (8 MiB): reading the source waits for the disk."""
+"""How many chunks a put buffers in memory (8 MiB) before reading waits for the disk."""
 REPORT_BYTES = 8 * 1024 * 1024
-"""Progress is told after so many bytes, not after each chunk: the loop has other work."""
+"""Progress is reported after this many bytes instead of after each chunk, to spare the event loop."""
 NOT_WORTH_KEEPING = ("disk_full", "quota_exceeded")
-"""A put that fails so will not go on soon: what it stored takes the room that is missing."""
+"""A put that fails with one of these codes is discarded, because its chunks occupy the space that is
+lacking.
+"""
 KEPT_S = 24 * 3600.0
 JOURNALS_MAX = 64
 KEY_SUFFIX = ".key"
 
 PASS_S = 7 * 24 * 3600.0
-"""How long it takes until every stored chunk has been read again."""
+"""The target duration of one scrub pass over all chunks."""
 RATE_BYTES_S_MIN = 64 * 1024
 RATE_BYTES_S_MAX = 16 * 1024 * 1024
-"""A pass over more than 9 TiB takes longer than a week."""
+"""At this rate, a pass over more than 9 TiB takes longer than a week."""
 NOTE_EVERY_S = 60.0
 EMPTY_PAUSE_S = 60.0
 SWEEP_EVERY_S = 3600.0
@@ -96,11 +98,11 @@ PLACE_NAME = "scrubbed"
 
 T = TypeVar("T")
 Exclude = Callable[[str], bool]
-"""Whether the file or folder with this relative path is left out."""
+"""Returns whether to skip the file or directory with the given relative path."""
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How far a put or a fetch is, in bytes of content."""
+    """The progress of a put or fetch, in bytes of content."""
 
     done_bytes: int
     total_bytes: int
@@ -110,9 +112,9 @@ OnProgress = Callable[[Progress], None]
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """The outcome of a put: the object, durable on this disk; the bytes of its content and its number of files.
+    """An object that is durably stored on this node, with its size in bytes and its number of files.
 
-    Of a sealed object `content_bytes` are those before sealing, and `key` opens it.
+    For an encrypted object, `content_bytes` is the size before encryption and `key` is the content key.
     """
 
     object: ObjectId
@@ -123,11 +125,12 @@ class Stored(msgspec.Struct, frozen=True):
     folder: bool = False
 
 
-# -- files on their way into an object ----------------------------------------------------------------------------
+# -- reading source files
+# -----------------------------------------------------------------------------------------
 
 
 class SourceFile(NamedTuple):
-    """A file to put: its name in the object, where it lies (links followed), length in bytes, permission."""
+    """A file to store: its path in the object, its resolved location on disk, and its size in bytes."""
 
     path: str
     location: Path
@@ -136,22 +139,23 @@ class SourceFile(NamedTuple):
 
 
 def scan(path: Path, exclude: Exclude | None = None) -> tuple[bool, list[SourceFile]]:
-    """Whether `path` is a folder, and what there is to put: the file itself, or all files under it in the order of their paths.
+    """List the files to store for `path`, and return (whether it is a directory, the files sorted by path).
 
-    Raises `CollaError`: `file_missing`, `directory_empty`, `unreadable`, `link_refused`, `not_a_file`, `too_many_files`,
-    `file_too_large`, `bad_path`.
+    Raises:
+        CollaError: The path is missing, empty or unreadable, contains a disallowed link, special file or
+            name, or exceeds the limits on file count or size.
     """
     try:
         status = path.stat()
     except FileNotFoundError:
-        raise CollaError("file_missing", f"There is no file {path}.") from None
+        raise CollaError("file_missing", f"{path} does not exist.") from None
     except OSError as error:
         raise _unreadable(path, error) from error
     if not stat.S_ISDIR(status.st_mode):
         return False, [_source_file(path.name, path.resolve(), status)]
     found = _scan_folder(path.resolve(), exclude)
     if not found:
-        raise CollaError("directory_empty", f"The folder {path} has no files.", "Put at least one into it.")
+        raise CollaError("directory_empty", f"The directory {path} contains no files.", "Add at least one file to it.")
     return True, sorted(found, key=lambda file: file.path)
 
 
@@ -166,7 +170,7 @@ def _scan_folder(root: Path, exclude: Exclude | None) -> list[SourceFile]:
                 continue
             if entry.is_dir(follow_symlinks=False):
                 if depth >= DEPTH_MAX:
-                    raise BadPath(path, f"lies more than {DEPTH_MAX} folders deep")
+                    raise BadPath(path, f"is nested more than {DEPTH_MAX} directories deep")
                 pending.append((Path(entry.path), path + "/", depth + 1))
                 continue
             check_path(path)
@@ -190,22 +194,22 @@ def _list(directory: Path) -> list[os.DirEntry[str]]:
 
 
 def _followed(root: Path, link: Path, path: str) -> Path:
-    hint = "Replace the link by the file itself."
+    hint = "Replace the link with the file itself."
     try:
         target = link.resolve(strict=True)
     except (OSError, RuntimeError):
-        raise CollaError("link_refused", f"The link {path!r} leads nowhere.", hint) from None
+        raise CollaError("link_refused", f"The symbolic link {path!r} is broken.", hint) from None
     if not target.is_relative_to(root):
-        raise CollaError("link_refused", f"The link {path!r} leads out of the folder.", hint)
+        raise CollaError("link_refused", f"The symbolic link {path!r} points outside the directory.", hint)
     if target.is_dir():
-        raise CollaError("link_refused", f"The link {path!r} leads to a folder, not to a file.", hint)
+        raise CollaError("link_refused", f"The symbolic link {path!r} points to a directory, not to a file.", hint)
     return target
 
 
 def _source_file(path: str, location: Path, status: os.stat_result) -> SourceFile:
     if not stat.S_ISREG(status.st_mode):
-        hint = "Sockets, pipes and devices cannot be shared: remove it or leave it out."
-        raise CollaError("not_a_file", f"{path!r} is no ordinary file.", hint)
+        hint = "Sockets, pipes and devices cannot be stored. Remove it or exclude it."
+        raise CollaError("not_a_file", f"{path!r} is not a regular file.", hint)
     check_size(path, status.st_size)
     return SourceFile(path, location, status.st_size, bool(status.st_mode & stat.S_IXUSR))
 
@@ -215,8 +219,12 @@ def _unreadable(path: Path, error: OSError) -> CollaError:
 
 
 def read_file(file: SourceFile) -> Iterator[bytes]:
-    """The bytes of a file to put. Raises `CollaError` (`changed_meanwhile`, `unreadable`)."""
-    # The checks of the scan hold for what is opened now: not a link, not a pipe that would block for ever.
+    """Yield the contents of a source file in pieces.
+
+    Raises:
+        CollaError: The file is unreadable, or its size or type has changed since `scan`.
+    """
+    # Repeat the scan's checks on the opened file: it must not be a link, or a pipe that would block forever.
     flags = os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
     left = file.size
     try:
@@ -242,7 +250,7 @@ def read_file(file: SourceFile) -> Iterator[bytes]:
 
 
 def _cut(is_folder: bool, files: list[SourceFile], take: Take) -> Built:
-    """Cut the files into chunks and give each to `take`, manifests last. Raises as `read_file`."""
+    """Split the files into chunks and pass each to `sink`, manifests last. Raises like `read_file`."""
     builder: FolderBuilder | FileBuilder = FolderBuilder() if is_folder else FileBuilder()
     for file in files:
         if isinstance(builder, FolderBuilder):
@@ -265,7 +273,10 @@ def _give(pieces: Iterable[Piece], take: Take) -> None:
 
 
 class Journal:
-    """The chunks of one put under way. Made by `Unfinished.begin`; used by one thread."""
+    """Records the chunks of one unfinished put, so that it can be resumed after a crash.
+
+    It is created by `PutJournals.begin` and used by one thread.
+    """
 
     def __init__(self, path: Path, chunk_store: ChunkStore, chunks: dict[ChunkId, None]) -> None:
         self.path = path
@@ -275,7 +286,7 @@ class Journal:
         self._descriptor = -1
 
     def add(self, chunk: ChunkId) -> None:
-        """The chunk is about to be stored: it is needed from now on."""
+        """Record and reference a chunk that is about to be stored."""
         if chunk not in self._chunks:
             self._chunk_store.need(chunk)
             self._chunks[chunk] = None
@@ -287,7 +298,9 @@ class Journal:
                 os.write(self._descriptor, chunk)
 
     def content_key(self, fresh: bytes) -> bytes:
-        """The key under which this put seals: the one that it began with, else `fresh`, which is kept."""
+        """Return the encryption key of an earlier attempt of this put or, if there is none, save and return
+        `fresh`.
+        """
         path = self.path.with_name(self.path.name + KEY_SUFFIX)
         with disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
@@ -298,17 +311,17 @@ class Journal:
         return fresh
 
     def pause(self) -> None:
-        """The put stopped; it may go on later."""
+        """Close the journal but retain its chunks, so that the put can be resumed."""
         self.running = False
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
     def drop(self) -> None:
-        """The put is over, well or not: its chunks are needed only by whoever else needs them."""
+        """Delete the journal and release its references to chunks."""
         self.pause()
         with disk_errors(self.path):
-            # The journal goes first: a crash in between leaves chunks that the next start removes.
+            # Remove the journal first. A crash then only leaves chunks, which the next start removes.
             self.path.unlink(missing_ok=True)
             self.path.with_name(self.path.name + KEY_SUFFIX).unlink(missing_ok=True)
         for chunk in self._chunks:
@@ -317,7 +330,7 @@ class Journal:
 
 
 class Unfinished:
-    """All journals of a store, in the folder `puts`. Thread-safe."""
+    """Manages the journals of all unfinished puts in the store's `puts` directory. Thread-safe."""
 
     def __init__(self, folder: Path, chunk_store: ChunkStore) -> None:
         self._folder = folder
@@ -326,7 +339,7 @@ class Unfinished:
         self._journals: dict[str, Journal] = {}
 
     def open(self) -> None:
-        """Read the journals that a crash left; call once, before chunks that nobody needs are removed."""
+        """Load the journals of interrupted puts. Call this once, before unreferenced chunks are swept."""
         with disk_errors(self._folder):
             self._folder.mkdir(exist_ok=True, mode=0o700)
             for path in sorted(self._folder.iterdir()):
@@ -341,11 +354,14 @@ class Unfinished:
         self.expire()
 
     def begin(self, what: str) -> Journal:
-        """The journal of the put that `what` names, new or left by an earlier attempt. One put at a time has it."""
+        """Return the journal for `put_key`, resuming an earlier one if possible.
+
+        The caller has exclusive use of it.
+        """
         name = digest(what.encode()).hex()
         with self._lock:
             if name in self._journals and self._journals[name].running:
-                # The same put twice at once: the second has a journal of its own.
+                # The same put is already running, so this one gets its own journal.
                 name = f"{name}-{time.time_ns()}"
             if name not in self._journals:
                 self._journals[name] = Journal(self._folder / name, self._chunk_store, {})
@@ -354,7 +370,7 @@ class Unfinished:
         return journal
 
     def end(self, journal: Journal, *, goes_on: bool) -> None:
-        """The put is over: forget the journal, unless it may go on later."""
+        """End a put, and delete its journal unless it is `resumable`."""
         if goes_on and journal.path.exists():
             journal.pause()
             return
@@ -364,7 +380,7 @@ class Unfinished:
         journal.drop()
 
     def expire(self, now_s: float | None = None) -> None:
-        """Drop what is too old, or too much."""
+        """Delete idle journals that are too old or exceed `JOURNALS_MAX`. `now_s` is a Unix time."""
         now_s = time.time() if now_s is None else now_s
         with self._lock:
             ages = sorted((_touched_s(one.path, now_s), name) for name, one in self._journals.items())
@@ -391,7 +407,11 @@ def _touched_s(path: Path, now_s: float) -> float:
 
 
 class Put:
-    """One put. Made on the loop, run on a thread: chunks go to the writers' threads, few at a time."""
+    """One operation that stores files as an object.
+
+    Create it on the event loop and `run` it on a worker thread. It hands chunks to the writer threads, a few
+    at a time.
+    """
 
     def __init__(
         self,
@@ -409,11 +429,11 @@ class Put:
         self._stopped = threading.Event()
 
     def stop(self) -> None:
-        """Let it end soon; it may go on later."""
+        """Ask the put to stop at the next chunk. It can be resumed later."""
         self._stopped.set()
 
     def run(self, path: Path, sealed: bool, exclude: Exclude | None) -> Stored:
-        """Store the files and hold them as an object."""
+        """Store the file or directory at `path` as a complete object. Blocking."""
         journal = self._unfinished.begin(f"{'sealed' if sealed else 'plain'} {os.fspath(path)}")
         goes_on = False
         try:
@@ -448,7 +468,7 @@ class Put:
             nonlocal done_bytes
             if self._stopped.is_set():
                 raise CollaError(
-                    "stopped", "The put was stopped.", "Put it again: it goes on where it stopped."
+                    "stopped", "The put was stopped.", "Repeat it to resume where it stopped."
                 )
             journal.add(piece.id)
             writing.append(self._writers.submit(self._chunk_store.add, piece.id, piece.data))
@@ -463,7 +483,7 @@ class Put:
                 writing.popleft().result()
         finally:
             for future in writing:
-                # A failure came before; those still on their way must end before their chunks are released.
+                # After a failure, pending writes must finish before their chunks are released.
                 future.exception()
         self._chunk_store.hold(built)
         return built
@@ -479,10 +499,13 @@ class Put:
 
 
 class ObjectStore:
-    """Made by `ObjectStore.open`. Methods raise `CollaError`; see `scan` and `chunk_store` for the codes."""
+    """The asynchronous, content-addressed object store of a node. Create it with `ObjectStore.open`.
+
+    Methods raise `CollaError`. See `scan` and `chunk_store.py` for the causes.
+    """
 
     def __init__(self, chunk_store: ChunkStore, materialiser: Materialiser, jobs: ThreadPoolExecutor) -> None:
-        """Private: use `open`."""
+        """Do not call this directly. Use `open`."""
         self._chunk_store = chunk_store
         self._materialiser = materialiser
         self._jobs = jobs
@@ -493,10 +516,11 @@ class ObjectStore:
 
     @classmethod
     async def open(cls, folder: Path, quota_bytes: int, on_damage: Callable[[Damage], None]) -> ObjectStore:
-        """Open the store in `folder`, created if need be, and clean up after a crash.
+        """Open or create the store in `directory` and clean up after any crash.
 
-        `on_damage` is called on the loop for every chunk found damaged or gone, then and later; the objects it
-        names are no longer complete until they are fetched again.
+        Args:
+            on_corruption: Called on the event loop for each chunk that is found corrupt or missing, now or
+                later. The affected objects are incomplete until they are fetched again.
         """
         loop = asyncio.get_running_loop()
 
@@ -520,7 +544,10 @@ class ObjectStore:
         return store
 
     async def close(self) -> None:
-        """Wait for what is under way (puts stop), then end the threads. The store cannot be used afterwards."""
+        """Stop running puts, wait for other operations, and shut down the threads.
+
+        The store is unusable afterward.
+        """
         for put in self._puts:
             put.stop()
         await asyncio.to_thread(self._jobs.shutdown)
@@ -528,7 +555,7 @@ class ObjectStore:
 
     @property
     def quota_bytes(self) -> int:
-        """What the owner gives to objects. Lowering it below what is held removes nothing, but nothing comes."""
+        """The disk space that objects may use. Lowering it below the current usage only blocks new data."""
         return self._chunk_store.quota_bytes
 
     @quota_bytes.setter
@@ -543,10 +570,16 @@ class ObjectStore:
         sealed: bool = False,
         exclude: Exclude | None = None,
     ) -> Stored:
-        """Store a file without its name, or the files of a folder, as one object. Raises as `scan`, and `QuotaExceeded`.
+        """Store a file's contents, or all files in a directory, as one object.
 
-        What is stored stays when the process ends, or the put is cancelled: putting the same path again goes on there.
-        `sealed`: under a fresh content key, which is returned. `exclude` leaves files of a folder out.
+        If the put is canceled or the process exits, putting the same path again resumes it.
+
+        Args:
+            encrypted: Encrypt the object with a new content key, which is returned in the result.
+            exclude: Selects files of a directory to skip.
+
+        Raises:
+            CollaError: An error of `scan`, `quota_exceeded` or `disk_full`.
         """
         put = Put(self._chunk_store, self._unfinished, self._writers, on_progress)
         running = asyncio.ensure_future(self._run(lambda: put.run(path, sealed, exclude)))
@@ -557,40 +590,44 @@ class ObjectStore:
             put.stop()
             await asyncio.wait([running])
             if not running.cancelled():
-                running.exception()  # A put that was stopped ends in an error that nobody waits for.
+                running.exception()  # Retrieve the stopped put's error, so that asyncio does not log it.
             raise
         finally:
             del self._puts[put]
 
-    # -- what is here -----------------------------------------------------------------------------------------
+    # -- stored objects
+    # ---------------------------------------------------------------------------------------
 
     def has(self, object_id: ObjectId) -> bool:
-        """Whether the object is here whole, as far as is known without reading it."""
+        """Return whether the object is completely stored here, without verifying its data."""
         return self._chunk_store.is_complete(object_id)
 
     def has_chunk(self, chunk: ChunkId) -> bool:
-        """Whether the chunk is here."""
+        """Return whether the chunk is stored here, without verifying it."""
         return self._chunk_store.has_chunk(chunk)
 
     def list_objects(self) -> list[Holding]:
-        """All objects, whole or partial, by id; to be read only."""
+        """Return all complete and partial objects, sorted by ID. The caller must not modify them."""
         return self._chunk_store.objects()
 
     def total_bytes(self) -> int:
-        """What the chunks take on the disk: shared ones count once."""
+        """Return the total size of all stored chunks in bytes. Shared chunks are counted once."""
         return self._chunk_store.present_bytes()
 
     async def manifest(self, object_id: ObjectId) -> Manifest:
-        """The object's manifest. Raises `ChunkNotHeld`, `CorruptChunk`, `BadManifest`."""
+        """Return the object's manifest.
+
+        Raises `ChunkMissingError`, `CorruptChunkError` or `BadManifestError`.
+        """
         return await self._run(lambda: self._chunk_store.manifest(object_id))
 
     async def delete(self, object_id: ObjectId) -> bool:
-        """Forget an object; chunks that others share stay. False if it was not here."""
+        """Delete an object, except for chunks that others share. Return False if it was not stored here."""
         return await self._run(lambda: self._chunk_store.delete(object_id))
 
     @contextlib.contextmanager
     def pinned(self, object_id: ObjectId) -> Iterator[None]:
-        """While this lasts, `forget` leaves the object alone."""
+        """Protect the object from `delete_unless_pinned` for the duration of the context."""
         self._pinned[object_id] = self._pinned.get(object_id, 0) + 1
         try:
             yield
@@ -600,14 +637,16 @@ class ObjectStore:
                 del self._pinned[object_id]
 
     async def forget(self, object_id: ObjectId) -> bool:
-        """Delete the object unless something here uses it; whether it is gone."""
+        """Delete the object and return True, or return False if it is pinned."""
         if object_id in self._pinned:
             return False
         await self.delete(object_id)
         return True
 
     async def sweep(self) -> int:
-        """Remove puts that were given up, and chunks that nobody needs; how many of the latter."""
+        """Remove abandoned puts and unreferenced chunks, and return the number of unreferenced chunks
+        removed.
+        """
 
         def work() -> int:
             self._unfinished.expire()
@@ -616,40 +655,45 @@ class ObjectStore:
         return await self._run(work)
 
     def chunks(self) -> list[ChunkId]:
-        """All chunks that are here, sorted."""
+        """Return the sorted IDs of all stored chunks."""
         return self._chunk_store.chunks()
 
     # -- reading ----------------------------------------------------------------------------------------------
 
     async def scrub_chunk(self, chunk: ChunkId) -> int:
-        """Read a chunk from the disk and verify it; its length. Raises `ChunkNotHeld`, `CorruptChunk`."""
+        """Verify a chunk, bypassing the page cache, and return its size. Raises like `read_chunk`."""
         return await self._run(lambda: len(self._chunk_store.read(chunk, from_disk=True)))
 
     async def read_chunk(self, chunk: ChunkId) -> bytes:
-        """One chunk, verified. Raises `ChunkNotHeld`, `CorruptChunk`."""
+        """Return a chunk's verified data. Raises `ChunkMissingError` or `CorruptChunkError`."""
         return await self._run(lambda: self._chunk_store.read(chunk))
 
     async def read(self, object_id: ObjectId, path: str = "") -> AsyncIterator[bytes]:
-        """The content of a file object, or of the file `path` in a folder object, in pieces of ≤ 1 MiB.
+        """Yield the contents of a file object, or of the file `path` in a directory object, in pieces of up
+        to 1 MiB.
 
-        Raises `CollaError` (`no_such_file`, `object_incomplete` and the codes of `read_chunk`).
+        Raises:
+            CollaError: `no_such_file`, `object_incomplete`, or an error of `read_chunk`.
         """
         for piece in await self._run(lambda: self._find(object_id, path)):
             data = await self.read_chunk(piece.chunk.id)
             if len(data) != piece.chunk.size:
-                raise BadManifest("A chunk is not as long as the manifest says.")
+                raise BadManifest("A chunk's size does not match the manifest.")
             yield data[piece.start : piece.end]
 
     async def read_sealed(self, object_id: ObjectId, key: bytes) -> AsyncIterator[bytes]:
-        """The content of a sealed single file, in pieces of ≤ 1 MiB. Raises as `read`, and `BadManifest`."""
+        """Yield the decrypted contents of an encrypted single-file object, in pieces of up to 1 MiB.
+
+        Raises like `read`, or `BadManifestError` if `key` is wrong.
+        """
 
         def begin() -> tuple[SealedReader, Iterator[bytes]]:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
-                raise BadManifest("What is sealed must be a file object.", "not_unsealed")
+                raise BadManifest("An encrypted object must be stored as a single file object.", "not_unsealed")
             reader = SealedReader(self._chunk_store, manifest, ContentCipher(key))
             if reader.index.folder:
-                raise CollaError("not_a_file", "The object is a folder.")
+                raise CollaError("not_a_file", "The object is a directory, not a single file.")
             return reader, reader.read(reader.index.entries[0].size)
 
         _, pieces = await self._run(begin)
@@ -665,11 +709,17 @@ class ObjectStore:
         bytes_max: int | None = None,
         links: bool = False,
     ) -> Path:
-        """Make `target` the folder (or the file) that the object is; nothing happens if it is already.
+        """Atomically write the object to `target` as a read-only file or directory, unless it is already
+        there.
 
-        All or nothing. Something else at `target` is an error (`target_exists`) unless `replace`. An object
-        with more than `bytes_max` bytes of content is refused (`too_large`): repeated chunks make a small
-        object a large folder. With `links` those of a program are made (`LINKS_NAME`). Raises as `read_chunk`, and `disk_full`.
+        Args:
+            replace: Overwrite a `target` that has different contents.
+            bytes_max: The limit on the content size. Repeated chunks can expand a small object into a large
+                tree.
+            links: Also create the symbolic links that the object lists in `LINKS_NAME`.
+
+        Raises:
+            CollaError: `target_exists`, `too_large`, `disk_full`, or an error of `read_chunk`.
         """
         await self._run(
             lambda: self._materialiser.materialise(
@@ -687,16 +737,17 @@ class ObjectStore:
         key: bytes = b"",
         on_bytes: Callable[[int], None] = lambda count: None,
     ) -> None:
-        """Write the object, opened with its content `key` if it is sealed, to where a person wants it.
+        """Atomically write the object to `target` as writable files for a user, decrypting it if `key` is
+        given.
 
-        All or nothing, writable, and not looked after any more. Raises as `materialise`, and `BadManifest`
-        (`not_unsealed`) when the key is wrong.
+        The files are not tracked afterward. Raises like `materialize`, or `BadManifestError` if `key` is
+        wrong.
         """
 
         def write(place: Path) -> None:
             manifest = self._chunk_store.manifest(object_id)
             if not isinstance(manifest, FileManifest):
-                raise BadManifest("What is sealed must be a file object.", "not_unsealed")
+                raise BadManifest("An encrypted object must be stored as a single file object.", "not_unsealed")
             write_unsealed(SealedReader(self._chunk_store, manifest, ContentCipher(key)), place, on_bytes)
 
         await self._run(
@@ -704,30 +755,42 @@ class ObjectStore:
         )
 
     async def verify_materialised(self, object_id: ObjectId, target: Path) -> bool:
-        """Whether the files that `materialise` made still have their bytes, read from the disk. Raises as `manifest`."""
+        """Return whether the files that `materialize` wrote to `target` are still intact on disk.
+
+        Raises like `manifest`.
+        """
         return await self._run(lambda: self._materialiser.verify(object_id, target))
 
     async def remove_materialised(self, target: Path) -> None:
-        """Remove what `materialise` made, although it is read-only."""
+        """Remove the read-only files that `materialize` wrote to `target`."""
         await self._run(lambda: self._materialiser.remove(target))
 
     # -- fetching: the steps of `transfer.fetch_object` ------------------------------------------------------
 
     async def begin_fetch(self, object_id: ObjectId) -> bool:
-        """Keep from now on what arrives of the object, across restarts. True if nothing was known of it."""
+        """Durably register an object for fetching, so that its chunks survive restarts.
+
+        Return True if it is new.
+        """
         return await self._run(lambda: self._chunk_store.begin(object_id))
 
     async def missing_chunks(self, object_id: ObjectId) -> list[Chunk]:
-        """What to fetch next (see `ChunkStore.missing`); empty when all is here."""
+        """Return the object's chunks to fetch next, or an empty list if it is complete.
+
+        See `ChunkStore.missing`.
+        """
         return await self._run(lambda: self._chunk_store.missing(object_id))
 
     async def add_chunk(self, piece: Piece) -> bool:
-        """Make a verified piece durable. False if nobody needs it any more. Raises `QuotaExceeded`."""
+        """Durably store a verified chunk.
+
+        Return False if nothing references it anymore. Raises `QuotaExceededError`.
+        """
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._writers, self._chunk_store.add, piece.id, piece.data)
 
     async def finish_fetch(self, object_id: ObjectId) -> Stored:
-        """Declare the object whole. Raises `ObjectIncomplete`, `BadManifest`."""
+        """Mark a fetched object as complete. Raises `ObjectIncompleteError` or `BadManifestError`."""
 
         def finish() -> Stored:
             holding = self._chunk_store.finish(object_id)
@@ -742,7 +805,7 @@ class ObjectStore:
         manifest = self._chunk_store.manifest(object_id)
         if isinstance(manifest, FileManifest):
             if path:
-                raise CollaError("no_such_file", "The object is a single file, not a folder.")
+                raise CollaError("no_such_file", "The object is a single file, not a directory.")
             return [Slice(chunk, 0, chunk.size) for chunk in manifest.chunks]
         for folder in self._chunk_store.folders(object_id):
             for entry, slices in file_slices(folder):
@@ -755,7 +818,9 @@ class ObjectStore:
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """One pass: chunks and bytes that were read, and chunks that were found damaged or gone."""
+    """The result of one scrub pass: the chunks and bytes read, and how many chunks were corrupt or
+    missing.
+    """
 
     chunks: int
     size: int
@@ -763,11 +828,10 @@ class Checked(msgspec.Struct, frozen=True):
 
 
 class Scrubber:
-    """Reads every stored chunk again and verifies it, slowly, until it is cancelled: damage is found while others have good copies.
+    """Slowly verifies every stored chunk, to find corruption while other nodes still have intact copies.
 
-    Where a pass stands is written down now and then, so that a node that is on for an hour a day gets through as
-    well. Damage is told by the store itself, which never gives damaged bytes to anybody; the agents fetch the chunk
-    again.
+    The position is saved periodically, so that a node that runs only an hour a day also completes a pass. The
+    store reports any corruption and never returns corrupt data. The core then fetches the chunk again.
     """
 
     def __init__(
@@ -777,14 +841,14 @@ class Scrubber:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        """`folder` is where the place is noted."""
+        """`directory` is where the scrub position is saved."""
         self._store = store
         self._place_path = folder / PLACE_NAME
         self._clock = clock
         self._sleep = sleep
 
     async def run(self) -> None:
-        """Pass after pass, at the rate that `PASS_S` asks for."""
+        """Scrub continuously until canceled, paced to take about `SCRUB_PERIOD_S` seconds per pass."""
         place = self._noted()
         noted_s = swept_s = self._clock()
         while True:
@@ -807,11 +871,11 @@ class Scrubber:
             await self._sleep(max(0.0, size / self.rate_bytes_s() - (now_s - began_s)))
 
     def rate_bytes_s(self) -> float:
-        """How fast a pass goes now, on average."""
+        """Return the current target scrub rate in bytes per second."""
         return min(max(self._store.total_bytes() / PASS_S, RATE_BYTES_S_MIN), RATE_BYTES_S_MAX)
 
     async def check_all(self, on_progress: OnProgress = lambda progress: None) -> Checked:
-        """Read everything once, now."""
+        """Verify every stored chunk once, now and at full speed."""
         total_bytes = self._store.total_bytes()
         chunks = size = damaged = 0
         for chunk in self._store.chunks():
@@ -824,7 +888,7 @@ class Scrubber:
         return Checked(chunks, size, damaged)
 
     async def _verify(self, chunk: ChunkId) -> int | None:
-        """Read one chunk; its length, or 0 when it is damaged. None: it was removed meanwhile, which is no damage."""
+        """Verify one chunk. Return its size, 0 if it is corrupt, or None if it has been deleted meanwhile."""
         if not self._store.has_chunk(chunk):
             return None
         with contextlib.suppress(CorruptChunk, ChunkNotHeld):

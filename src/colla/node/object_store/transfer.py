@@ -1,20 +1,19 @@
-"""Objects on their way between nodes: giving chunks to others, and fetching an object from whoever holds it.
+"""Transfers objects between nodes: serves chunks to peers, and fetches an object from its holders.
 
-The one who wants opens a two-way stream and sends any number of `Want`s, each a frame of a 4-byte big-endian length
-and msgpack. The other answers every chunk in the order asked: a frame `Found`, followed by that many bytes, or a
-frame `NotHeld`. A manifest is asked for like any chunk, since the object's id is its hash. Whoever wants ends the
-stream; the other then ends it too. The right to ask at all is the link's business: only nodes of members open
-streams.
+The client opens a stream and sends any number of `ChunkRequest`s as length-prefixed MessagePack frames. The
+server answers each chunk in order, either with `ChunkFound` followed by the raw bytes or with
+`ChunkNotFound`. A manifest is requested like any other chunk, because the object's ID is its hash. The client
+ends the stream first. The link layer handles authorization: only members' nodes can open streams.
 
-An object is fetched in stages, since only its manifest says what it consists of: the manifest, the manifests of its
-parts if it has any, the chunks. Several holders are asked at once, each on a stream with several chunks asked for
-ahead. A holder that fails, stalls or gives wrong bytes is dropped, and what it was asked for goes to the others. A
-holder with nothing left to do asks for what another has kept waiting, so that one slow holder does not hold up the
-end.
+A fetch proceeds in stages: the manifest, the manifests of any parts, then the data chunks. As in BitTorrent,
+several holders are used at once, each with pipelined requests. A holder that fails, stalls or sends wrong
+data is dropped, and its chunks are requested from the others. An idle holder is asked for chunks that another
+has been slow to deliver (request hedging).
 
-Invariants: every length is checked before memory is taken, and every chunk is verified; memory is bounded by a chunk
-per stream and `WRITES_WAITING_MAX` on their way to the disk. Whatever arrived is kept when a fetch fails or the
-process ends, and the next fetch asks only for the rest.
+Invariants:
+- Every length is checked before memory is allocated, and every chunk is verified.
+- Memory is bounded by one chunk per stream plus `WRITES_WAITING_MAX` chunks waiting for the disk.
+- Received chunks survive a failed fetch or a restart, and the next fetch requests only the rest.
 """
 
 from __future__ import annotations
@@ -44,31 +43,31 @@ from colla.node.object_store.store import ObjectStore, OnProgress, Progress
 
 OBJECT_STREAM = "object"
 WANTED_MAX = 64
-"""Chunks in one request."""
+"""The maximum number of chunks in one request."""
 REQUEST_BYTES_MAX = 4096
-"""Enough for a request of `WANTED_MAX` chunks."""
+"""Enough for a request of `CHUNKS_PER_REQUEST_MAX` chunks."""
 READ_BYTES = 256 * 1024
 WRITE_BYTES = 256 * 1024
-"""Bytes per write: a link copies and encrypts these in one go."""
+"""The size of each write, which the link copies and encrypts in one step."""
 IDLE_TIMEOUT_S = 60.0
-"""A peer that asks for nothing for so long can open a new stream when it wants something."""
+"""The server closes a stream that is idle for this long. The peer can open a new one."""
 WRITE_TIMEOUT_S = 30.0
-"""A peer that takes nothing for so long is gone."""
+"""A peer that accepts no data for this long is considered dead."""
 HOLDERS_AT_ONCE = 4
-"""More holders only share the same download line."""
+"""How many holders are used at once. More would only share the same download bandwidth."""
 CHUNKS_IN_FLIGHT = 32
-"""Chunks asked for ahead of each holder, so that it never waits for the next request."""
+"""How many chunk requests are pipelined per holder, so that it never waits for the next request."""
 BYTES_IN_FLIGHT_MAX = 8 * 1024 * 1024
-"""The same in bytes: they wait in the holder, not here; more would make holders share unevenly."""
+"""The same limit in bytes. A larger window would spread the work unevenly among the holders."""
 WRITES_WAITING_MAX = 8
-"""Chunks in memory that wait for the disk; beyond, the streams wait."""
+"""How many received chunks may wait in memory for the disk before the streams pause."""
 OPEN_TIMEOUT_S = 10.0
 STALL_TIMEOUT_S = 15.0
-"""A holder that sends no byte for so long is dropped."""
+"""A holder that sends nothing for this long is dropped."""
 HEDGE_AFTER_S = 0.3
-"""An idle holder asks for a chunk that another owes for so long. A chunk is asked of two holders at most.
+"""After this delay, an outstanding chunk is also requested from one idle holder.
 
-Short, because repair waits for it: a holder that has just died looks like one that is slow.
+The delay is short because repair waits for it, and a holder that has just died looks like a slow one.
 """
 CLOSE_TIMEOUT_S = 2.0
 
@@ -76,20 +75,20 @@ _Id = Annotated[ChunkId, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag="want"):
-    """Send me these chunks."""
+    """Asks a peer to send these chunks, in this order."""
 
     chunks: Annotated[tuple[_Id, ...], Meta(min_length=1, max_length=WANTED_MAX)]
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True, tag="found"):
-    """The chunk follows, so many bytes."""
+    """Announces that the requested chunk follows on the stream as `size` raw bytes."""
 
     chunk: _Id
     size: Annotated[int, Meta(ge=1, le=CHUNK_BYTES_MAX)]
 
 
 class NotHeld(msgspec.Struct, frozen=True, array_like=True, tag="not_held"):
-    """I do not have the chunk, or no longer."""
+    """Tells the requester that this node does not have the chunk."""
 
     chunk: _Id
 
@@ -98,24 +97,26 @@ _want_decoder = msgspec.msgpack.Decoder(Want)
 _answer_decoder: msgspec.msgpack.Decoder[Found | NotHeld] = msgspec.msgpack.Decoder(Found | NotHeld)
 
 OpenStream = Callable[[NodeId], Awaitable[LinkStream]]
-"""Opens a stream to a holder that ends in its `serve_objects`. Raises `LinkError`."""
+"""Opens a stream that the given node handles with `serve_objects`. Raises `LinkError`."""
 
 
 # -- serving -------------------------------------------------------------------------------------------------------
 
 
 class ChunkSource(Protocol):
-    """The part of `ObjectStore` that serving needs."""
+    """The part of `ObjectStore` that is needed to serve chunks to peers."""
 
     async def read_chunk(self, chunk: ChunkId) -> bytes:
-        """The verified bytes, or `ChunkNotHeld` or `CorruptChunk`."""
+        """Return a chunk's verified data. Raises `ChunkMissingError` or `CorruptChunkError`."""
 
 
 @dataclass(slots=True)
 class Served:
-    """What one stream came to. `violation`: how the peer broke the protocol or stalled, or empty.
+    """The outcome of serving one object stream: the chunks and bytes sent, and how the stream ended.
 
-    `lost` says why the stream ended before the peer said so, which is its right: it got the rest elsewhere.
+    Attributes:
+        violation: How the peer broke the protocol or stalled, or "" if it did not.
+        disconnect_reason: Why the stream ended early. This is normal if the peer got the rest elsewhere.
     """
 
     chunks: int = 0
@@ -126,7 +127,7 @@ class Served:
 
 
 async def serve_objects(stream: LinkStream, source: ChunkSource) -> Served:
-    """Answer what the peer wants, one chunk at a time, until it ends the stream, or breaks the protocol, or is gone."""
+    """Serve a peer's chunk requests until it ends the stream, violates the protocol or disconnects."""
     served = Served()
     try:
         reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_BYTES)
@@ -139,7 +140,7 @@ async def serve_objects(stream: LinkStream, source: ChunkSource) -> Served:
     except FrameError as error:
         served.violation = str(error)
     except TimeoutError:
-        served.violation = "it stalled"
+        served.violation = "the peer stalled"
     except LinkError as error:
         served.lost = str(error) or "the link was lost"
     except BaseException:
@@ -158,7 +159,7 @@ async def _answer(stream: LinkStream, source: ChunkSource, chunk: ChunkId, serve
     try:
         data = await source.read_chunk(chunk)
     except (ChunkNotHeld, CorruptChunk):
-        # The store has told its owner of damage by itself; to the peer it is the same.
+        # The store has already reported any corruption. To the peer, the chunk is simply missing.
         served.not_held += 1
         await write(encode_frame(NotHeld(chunk)))
         return
@@ -174,7 +175,7 @@ async def _answer(stream: LinkStream, source: ChunkSource, chunk: ChunkId, serve
 
 
 class Fetched(msgspec.Struct, frozen=True):
-    """The outcome of a fetch: the object, whole and durable; what was received for it and from whom."""
+    """The result of a successful fetch: the durably stored object, and what each holder contributed."""
 
     object: ObjectId
     size: int
@@ -191,10 +192,14 @@ async def fetch_object(
     on_progress: OnProgress | None = None,
     chunks_in_flight: int = CHUNKS_IN_FLIGHT,
 ) -> Fetched:
-    """Bring the object into `store`, asking `holders` in that order, `HOLDERS_AT_ONCE` at a time.
+    """Download an object into `store` from `holders`, trying them in order, `CONCURRENT_HOLDERS` at a time.
 
-    Returns at once if it is here. Raises `FetchFailed` when no holder can give what is missing, `BadManifest`
-    when the object itself breaks the rules, `QuotaExceeded` and `CollaError` (`disk_full`, …) from the store.
+    Returns at once if the object is already stored.
+
+    Raises:
+        FetchFailedError: No holder can supply a missing chunk.
+        BadManifestError: The object itself is invalid.
+        CollaError: The store fails, for example with `quota_exceeded` or `disk_full`.
     """
     is_new = await store.begin_fetch(object_id)
     fetch = _Fetch(object_id, holders, open_stream, store, on_progress, min(chunks_in_flight, WANTED_MAX))
@@ -205,14 +210,16 @@ async def fetch_object(
         raise
     except BaseException:
         if is_new and not store.has_chunk(ChunkId(object_id)):
-            # Nothing came, so there is nothing to go on with.
+            # Nothing was received, so there is nothing to resume.
             await store.delete(object_id)
         raise
 
 
 @dataclass(slots=True, eq=False)
 class _Wanted:
-    """A chunk that is not here: whom it was asked of, at which time of the loop, and who does not have it."""
+    """A chunk to fetch: when it was requested from each holder (event loop time), and which holders
+    lack it.
+    """
 
     chunk: Chunk
     asked_at_s: dict[NodeId, float] = field(default_factory=dict)
@@ -221,12 +228,12 @@ class _Wanted:
 
 @dataclass(slots=True, eq=False)
 class _Holder:
-    """One holder while it is asked."""
+    """The state of one holder during a fetch."""
 
     node: NodeId
     live: bool = True
     owing: bool = False
-    """It was asked for something that has not come yet."""
+    """Whether a request to this holder is still unanswered."""
     chunks: int = 0
     size: int = 0
     failure: str = ""
@@ -237,7 +244,7 @@ class _Holder:
 
 
 class _Dropped(Exception):
-    """The holder is of no more use; says why."""
+    """The holder can no longer be used for this fetch. The message gives the reason."""
 
     def __init__(self, why: str, lied: bool = False) -> None:
         super().__init__(why)
@@ -275,7 +282,7 @@ class _Fetch:
         self._done_bytes = 0
 
     async def run(self) -> Fetched:
-        """See `fetch_object`."""
+        """Fetch the object stage by stage. See `fetch_object`."""
         try:
             while missing := await self._store.missing_chunks(self._object):
                 await self._stage(missing)
@@ -284,13 +291,13 @@ class _Fetch:
         finally:
             for task in self._tasks:
                 task.cancel()
-            # What arrived reaches the disk even so: the next fetch need not ask for it again.
+            # Let received chunks reach the disk even after a failure, so that the next fetch can skip them.
             await asyncio.gather(*self._tasks, *self._keeping, return_exceptions=True)
         outcomes = tuple(holder.outcome() for holder in self._holders)
         return Fetched(self._object, stored.size, stored.files, self._received_bytes, outcomes)
 
     async def _stage(self, missing: list[Chunk]) -> None:
-        """Get these chunks onto the disk. Raises `FetchFailed` and what the store raises."""
+        """Fetch and store these chunks. Raises `FetchFailedError` or an error of the store."""
         self._total_bytes += sum(chunk.size for chunk in missing)
         async with self._changed:
             self._wanted = {chunk.id: _Wanted(chunk) for chunk in missing}
@@ -304,7 +311,9 @@ class _Fetch:
             raise self._broken
 
     async def _end(self) -> None:
-        """Let the streams end in order, but wait for nobody who owes what others gave: perhaps it is dead."""
+        """Close the streams cleanly, but cancel holders with unanswered requests, because they may be
+        dead.
+        """
         async with self._changed:
             self._over = True
             self._changed.notify_all()
@@ -315,7 +324,7 @@ class _Fetch:
             await asyncio.wait(self._tasks, timeout=CLOSE_TIMEOUT_S)
 
     def _call_holders(self) -> None:
-        """Ask further holders while there is need. Raises `FetchFailed` if nobody is left for some chunk."""
+        """Start using more holders as needed. Raises `FetchFailedError` if none is left for some chunk."""
         while True:
             live = [holder.node for holder in self._holders if holder.live]
             stuck = any(all(node in wanted.not_held_by for node in live) for wanted in self._wanted.values())
@@ -329,8 +338,8 @@ class _Fetch:
 
     def _why(self) -> str:
         if not self._holders:
-            return "no computer is known to hold it"
-        reasons = dict.fromkeys(holder.failure or "it does not have all of it" for holder in self._holders)
+            return "no node is known to have a copy"
+        reasons = dict.fromkeys(holder.failure or "a node does not have all of its chunks" for holder in self._holders)
         return "; ".join(reasons)
 
     # -- one holder -------------------------------------------------------------------------------------------
@@ -343,8 +352,8 @@ class _Fetch:
         except (LinkError, FrameError) as error:
             holder.failure = str(error) or type(error).__name__
         except TimeoutError:
-            holder.failure = "it stalled"
-        except Exception as error:  # A broken promise of ours or the store's: the fetch ends with it.
+            holder.failure = "a node stopped sending data"
+        except Exception as error:  # An internal or store error ends the whole fetch.
             self._broken = error
         finally:
             holder.live = False
@@ -373,13 +382,16 @@ class _Fetch:
                 holder.owing = bool(owed)
             await stream.finish()
             while await stream.read(1):
-                raise FrameError("more bytes than were asked for")
+                raise FrameError("a node sent more data than was requested")
         except BaseException:
             await stream.abort()
             raise
 
     async def _pick(self, holder: _Holder, owed: deque[Chunk]) -> list[Chunk]:
-        """What to ask `holder` next. With nothing owed, waits until there is something; empty at the end."""
+        """Return the next chunks to request.
+
+        If none are outstanding, wait for some; empty then means finished.
+        """
         if len(owed) > self._chunks_in_flight // 2:
             return []
         async with self._changed:
@@ -411,10 +423,10 @@ class _Fetch:
 
     async def _take_answer(self, holder: _Holder, reader: FrameReader, chunk: Chunk) -> None:
         if not await reader.has_more(STALL_TIMEOUT_S):
-            raise FrameError("an answer is missing")
+            raise FrameError("a node ended the stream without responding")
         answer = await reader.read_frame(_answer_decoder, REQUEST_BYTES_MAX)
         if answer.chunk != chunk.id:
-            raise FrameError("an answer to something else")
+            raise FrameError("a node responded with a chunk that was not requested")
         wanted = self._wanted.get(chunk.id)
         if isinstance(answer, NotHeld):
             if wanted is not None:
@@ -424,14 +436,14 @@ class _Fetch:
             return
         data = await reader.read_exactly(answer.size)
         if digest(data) != chunk.id:
-            raise _Dropped("it sent wrong bytes", lied=True)
+            raise _Dropped("a node sent data that does not match its hash", lied=True)
         holder.chunks += 1
         holder.size += len(data)
         self._received_bytes += len(data)
         if self._wanted.pop(chunk.id, None) is None:
             return  # Another holder was faster.
         if chunk.size and len(data) != chunk.size:
-            raise BadManifest("A chunk is not as long as the manifest says.")
+            raise BadManifest("A chunk's size does not match the manifest.")
         self._storing += 1
         await self._store_room.acquire()
         keeping = asyncio.create_task(self._keep(Piece(chunk.id, data)))
@@ -445,7 +457,7 @@ class _Fetch:
             self._done_bytes += len(piece.data)
             if self._on_progress is not None and self._total_bytes:
                 self._on_progress(Progress(min(self._done_bytes, self._total_bytes), self._total_bytes))
-        except Exception as error:  # The fetch as a whole ends with it, in `_stage`.
+        except Exception as error:  # `_fetch_stage` raises it and ends the whole fetch.
             self._broken = error
         finally:
             self._store_room.release()
@@ -458,7 +470,7 @@ class _Fetch:
 
 
 class _Running:
-    """One fetch, and how many wait for it."""
+    """One running fetch and the callers that wait for it."""
 
     def __init__(self) -> None:
         self.waiting = 0
@@ -471,7 +483,7 @@ class _Running:
 
 
 class Fetches:
-    """All fetches of a node: whoever wants the same object at the same time waits for the same one, while anybody waits."""
+    """Runs a node's object fetches. Concurrent callers share one fetch, which stops when none is waiting."""
 
     def __init__(self, me: NodeId, store: ObjectStore, open_stream: OpenStream) -> None:
         self._me = me
@@ -482,7 +494,10 @@ class Fetches:
     async def fetch(
         self, object_id: ObjectId, holders: Iterable[NodeId], on_progress: OnProgress | None = None
     ) -> Fetched:
-        """As `transfer.fetch_object`, with which this shares its errors; `holders` count for the first caller only."""
+        """Download an object like `fetch_object`.
+
+        If it is already being fetched, join that and ignore `holders`.
+        """
         running = self._running.get(object_id)
         if running is None:
             running = self._running[object_id] = _Running()
@@ -509,9 +524,9 @@ class Fetches:
             del self._running[object_id]
 
     async def _end(self, task: asyncio.Task[Fetched]) -> None:
-        """Nobody waits any more: a fetch that is under way stops; what came of it stays."""
+        """Cancel a fetch that has no waiters left. The chunks received so far are retained."""
         if not task.done():
             task.cancel()
         await asyncio.wait([task])
         if not task.cancelled():
-            task.exception()  # Whoever still waited has it.
+            task.exception()  # Any waiter has already received the exception.

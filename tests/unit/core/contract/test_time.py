@@ -1,4 +1,4 @@
-"""Iterations: every mechanism once in each, in order where nodes follow their wall clocks."""
+"""Iteration scheduling (one run per iteration, optionally aligned to the wall clock) and timing config."""
 
 from __future__ import annotations
 

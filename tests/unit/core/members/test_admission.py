@@ -1,4 +1,7 @@
-"""The handshake: who is accepted, who is refused and why, and how joiners come in. Strangers are made up, the rest is simulated."""
+"""The admission handshake: accepting peers, rejecting peers, and joining a group.
+
+The tests forge the messages of unknown peers. All other nodes run in the simulator.
+"""
 
 from __future__ import annotations
 
@@ -54,23 +57,23 @@ LIMITS = PRODUCT.membership
 
 
 def friends(count: int = 2, limits: MembershipConfig = LIMITS) -> tuple[SimGroup, Ears]:
-    """A group that is together."""
+    """Return a fully connected group and a recorder of its effects."""
     group = together(count, config=Config(membership=limits), settle_s=3.0)
     return group, Ears(group)
 
 
 def away(ears: Ears) -> list[tuple[NodeId, str]]:
-    """Who was sent away, and why."""
+    """Return the peer and the reason of each link that a node closed."""
     return [(effect.peer, effect.reason) for _, effect in ears.of(CloseLink)]
 
 
 def refusals(ears: Ears) -> list[str]:
-    """The codes with which joiners were sent to somebody else, or away."""
+    """Return the codes of the `JoinRefusal` messages that were sent."""
     return [message.code for *_, message in ears.sent(JoinRefusal)]
 
 
 def answers(ears: Ears) -> list[tuple[str, str]]:
-    """What the owners of joiners were told in the end."""
+    """Return the node name and error code of each join request that failed."""
     found = [(name, effect.result) for name, effect in ears.of(Answer)]
     return [(name, result.code) for name, result in found if isinstance(result, Refusal)]
 
@@ -87,7 +90,7 @@ def greeting(
 
 
 def knock(at: Computer, *messages: Message, by: SecretKey = MALLORY, address: str = "10.9.9.9:1") -> NodeId:
-    """A made-up node opens a link and says this."""
+    """Open a link from a fake peer, deliver `messages`, and return the peer's ID."""
     peer = NodeId(by.public)
     at.post(LinkOpened(peer, (address,)))
     for message in messages:
@@ -136,7 +139,7 @@ def test_known_members_accept_each_other_by_greetings_alone() -> None:
     assert not accepts(ada, bob)
     group.until(lambda: accepts(ada, bob) and accepts(bob, ada), 5.0)
     group.run(2.0)
-    # Two that cross on their way are answered once more.
+    # Greetings that cross in flight are each answered once more.
     said = ears.sent(*ADMISSION_MESSAGES)
     assert {type(message) for *_, message in said} == {Greeting} and len(said) <= 4
 
@@ -317,7 +320,7 @@ def test_a_node_without_group_agent_tells_where_those_are_that_have_one() -> Non
     joiner = group.prepare_join(write_ticket(ticket))
     joiner.start()
     group.until(lambda: group.joined(joiner), 10.0)
-    # Who has no good ticket is told of nobody.
+    # A joiner without a valid token receives no contacts.
     bad = msgspec.structs.replace(ticket, seed=bytes(32)).claim(NodeId(MALLORY.public), "x", OWNER, "x")
     knock(bob, greeting(group, bob, joining=True), JoinRequest(bad))
     group.run(0.1)
@@ -364,7 +367,7 @@ def test_nobody_answers() -> None:
 
 
 def test_a_joiner_does_not_believe_a_fake_group() -> None:
-    """Not even one with the true founding record, as long as nothing proves that the joiner was let in."""
+    """The genuine bootstrap record is not enough without proof that the joiner was admitted."""
     group, ears = friends(1)
     founding = held(group[0])
     nowhere = Contact(NodeId(MALLORY.public), ("10.9.9.9:1",))
@@ -373,7 +376,7 @@ def test_a_joiner_does_not_believe_a_fake_group() -> None:
     for records in (held(SimGroup(5)[0]), founding):
         signed = tuple(record.signed for record in records)
         peer = knock(joiner, greeting(group, joiner))
-        group.run(LIMITS.join_repeat_s + 0.1)  # Whoever was not believed is asked again only then.
+        group.run(LIMITS.join_repeat_s + 0.1)  # The joiner retries a rejected contact only after this delay.
         assert peer in [to for _, to, _ in ears.sent(JoinRequest)]
         ears.effects.clear()
         hear(joiner, peer, Welcome(signed, True))

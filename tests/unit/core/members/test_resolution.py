@@ -1,6 +1,6 @@
-"""Named cases of who belongs: concurrent removals, roles, tickets, and what the hunt through seeded worlds found.
+"""Membership resolution: concurrent removals, roles, join tokens, and regressions from simulation.
 
-People of one small group write on two or more sides that do not hear of each other; then all meet.
+Members write records concurrently without seeing each other's, then all nodes synchronize.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ ADMINISTRATOR, MEMBER, GUEST = Role.ADMINISTRATOR, Role.MEMBER, Role.GUEST
 
 
 class Club:
-    """A group in which everybody knows everything; `sides` then lets people write apart."""
+    """A group whose members start with the same records. Later writes stay local until `sync`."""
 
     def __init__(self, *roles: Role) -> None:
-        """The founder and one person for each of the roles, in this order of seniority."""
+        """Create the founder and one member per role, in order of seniority."""
         self.world = MembershipWorld(Case(1, lawless=0.0))
         for role in roles:
             self.come(role)
@@ -39,7 +39,7 @@ class Club:
         return self.world.people
 
     def come(self, role: Role = MEMBER, inviter: int = 0, **more: Any) -> Person:
-        """Somebody joins with a ticket of that person, and all know it."""
+        """Add a member with a join token from `inviter`, then synchronize all nodes."""
         ticket = self.ticket(self.people[inviter], role, **more)
         joiner = self.use(ticket, self.people[inviter])
         assert joiner is not None
@@ -69,7 +69,7 @@ class Club:
         return read_ticket(invitation.text)
 
     def use(self, ticket: Any, by: Person) -> Person | None:
-        """Somebody new asks that person to be let in; None when the ticket is refused."""
+        """Ask `by` to admit a new member. Return None if the join token is rejected."""
         self.tick()
         world = self.world
         joiner = Person(world, f"n{len(self.people)}", world.key(), world.key())
@@ -87,7 +87,7 @@ class Club:
         return joiner
 
     def meet(self, *some: Person) -> None:
-        """These, or all, come to know the same."""
+        """Synchronize the records of the given members, or of all members."""
         people = list(some) or self.people
         for _ in range(3):
             for one in people:
@@ -102,11 +102,11 @@ class Club:
         return person.write(body)
 
     def note(self, person: Person) -> Record:
-        """Something of the catalogue."""
+        """Write an arbitrary record to the catalog topic."""
         return person.keep(TOPIC_CATALOGUE, Key("note", self.world.rng.randbytes(16)), b"")
 
     def roles(self, of: Person | None = None) -> dict[str, str]:
-        """Name to role, as all see it."""
+        """Return the first letter of each member's role by name, checking that all views agree."""
         views = [
             {info.name: info.role for info in person.membership.members()}
             for person in ([of] if of else self.people)
@@ -192,7 +192,8 @@ def test_guests_write_nothing_that_counts_and_what_they_wrote_as_members_stays()
     for person in club.people:
         writers = [person.membership.writer(record) for record in (before, concurrent, later, again)]
         assert [one.role if one else None for one in writers] == [MEMBER, GUEST, MEMBER, MEMBER]
-    # What was written as a guest and not seen by who gave the role back counts again: nobody had refused it yet.
+    # A write made as a guest becomes valid if the administrator who restored the role had not seen it: no
+    # node had rejected it yet.
 
 
 def test_a_removal_ends_what_its_author_had_not_seen() -> None:
@@ -246,7 +247,7 @@ def test_three_who_remove_each_other_in_a_circle() -> None:
     club.remove(two, three)
     club.remove(three, one)
     club.meet()
-    # The eldest is heard; the second so has no say; the third would remove who was heard.
+    # The most senior removal applies and voids the second. The third would remove the author of the first.
     assert club.roles() == {"m0": "a", "m1": "a", "m3": "a"}
 
 
@@ -254,7 +255,7 @@ def test_a_removal_beats_what_stands_on_concurrent_acts() -> None:
     club = Club(ADMINISTRATOR, MEMBER, MEMBER)
     ada, bob, eve, gus = club.people
     club.remove(ada, bob)
-    # Elsewhere the removed one makes somebody administrator, who removes a third.
+    # Concurrently, the removed member promotes another member, who removes a third.
     club.appoint(bob, eve, ADMINISTRATOR)
     club.meet(bob, eve)
     club.remove(eve, gus)
@@ -263,8 +264,11 @@ def test_a_removal_beats_what_stands_on_concurrent_acts() -> None:
 
 
 def test_a_knot_waits_for_what_it_depends_on() -> None:
-    """Two remove each other; the younger of them also removed a third, who removed the founder. By seniority alone the
-    founder's ticket would be judged before anybody knew that the younger one had no say."""
+    """Two administrators remove each other. The junior also removed a third, who removed the founder.
+
+    In seniority order alone, the founder's join token would be evaluated before the junior's removals were
+    known to be void.
+    """
     club = Club(ADMINISTRATOR, ADMINISTRATOR, ADMINISTRATOR)
     ada, dan, eve, cleo = club.people
     club.remove(dan, eve)
@@ -273,7 +277,7 @@ def test_a_knot_waits_for_what_it_depends_on() -> None:
     club.remove(cleo, ada)
     ticket = club.ticket(ada)
     club.meet()
-    # Dan is the elder: Eve is out, so Cleo stays, so Ada is out, and so is what she wrote meanwhile.
+    # Dan is senior, so Eve is removed and Cleo stays. That removes Ada and voids her concurrent writes.
     assert club.roles() == {"m1": "a", "m3": "a"}
     assert dan.membership.ticket(ada.id, _ticket_key(ticket)) is None
 
@@ -281,7 +285,7 @@ def test_a_knot_waits_for_what_it_depends_on() -> None:
 def test_there_is_always_an_administrator() -> None:
     club = Club(ADMINISTRATOR, MEMBER)
     ada, bob, eve = club.people
-    # Each believes that the other stays.
+    # Each administrator assumes that the other one remains.
     club.write(ada, ada.core.administering.leave(club.world.now))
     club.appoint(bob, bob, GUEST)
     club.meet()
@@ -332,7 +336,7 @@ def test_a_lost_computer_is_retired_and_its_owner_gets_another() -> None:
     assert club.roles() == {"m0": "a", "m1": "m"}
     again = club.come(member=bens)
     assert member_of(ada, again) == bens and club.roles() == {"m0": "a", "m1": "m"}
-    # As that member it may admit others, also for one who knows only what proves it.
+    # The new node has that member's rights, even at a node that holds only its membership proof.
     proof = again.membership.proof_of(again.id)
     newcomer = Person(club.world, "alone", club.world.key(), club.world.key())
     newcomer.core.book.receive([record.signed for record in proof])
@@ -402,7 +406,7 @@ def test_an_admission_after_expiry_does_not_count() -> None:
 
 
 def test_a_copied_ticket_does_not_steal_a_computer() -> None:
-    """Somebody offers the same ticket in their own name."""
+    """Another member republishes the same join token under their own name."""
     club = Club(MEMBER)
     ada, thief = club.people
     ticket = club.ticket(ada, member=member_of(ada, ada))
@@ -439,7 +443,7 @@ def test_names_are_given_and_neither_bears_the_one_that_two_claim_at_once() -> N
 
 
 def test_nobody_takes_the_name_that_another_bears_nor_keeps_it_after_leaving() -> None:
-    """Nodes that were changed write any name: an elder takes a younger member's, a newcomer comes with one, and leaves."""
+    """A Byzantine senior member claims a junior member's names and is then removed."""
     club = Club(MEMBER, MEMBER)
     ada, ben, eve = club.people
     for subject, is_member, name in ((member_of(ben, ben), True, "m2"), (ben.id, False, "n2")):
@@ -461,7 +465,7 @@ def test_nobody_takes_the_name_that_another_bears_nor_keeps_it_after_leaving() -
 
 @pytest.mark.parametrize("victim", [0, 1, 2], ids=["founder", "let in by the founder", "let in by a member"])
 def test_a_backdated_claim_takes_nobodys_name(victim: int) -> None:
-    """Programs are told names, and owners say by names who may run a service."""
+    """Names matter for security: services receive them, and owners use them to restrict placement."""
     club = Club(MEMBER)
     club.come(inviter=1)
     gil, ada, bearer = club.come(Role.GUEST), club.people[0], club.people[victim]
@@ -490,7 +494,7 @@ def test_who_comes_with_a_name_that_is_claimed_gets_another_whoever_lets_them_in
 
 
 def test_an_act_that_names_less_than_its_past_shows_ends_no_log_before_that_past() -> None:
-    """Found by the hunt (seed 118): a departure that said to have seen nothing, written after acts of the same log."""
+    """Regression (seed 118): a departure claimed to have seen nothing, despite earlier actions in its log."""
     club = Club(ADMINISTRATOR)
     ada, bob = club.people
     act = club.write(bob, bob.core.administering.appointed(member_of(bob, ada), ADMINISTRATOR))
@@ -501,7 +505,7 @@ def test_an_act_that_names_less_than_its_past_shows_ends_no_log_before_that_past
 
 
 def test_a_founder_whose_clock_was_set_back_is_still_the_founder() -> None:
-    """Found by scenarios with tickets stamped before the founding: what stands on it waits for it."""
+    """Regression: a join token stamped before the group's creation must still be evaluated after it."""
     club = Club()
     club.world.now = club.world.now.later(-1e6)
     club.come(MEMBER)
@@ -509,8 +513,10 @@ def test_a_founder_whose_clock_was_set_back_is_still_the_founder() -> None:
 
 
 def test_who_lost_a_ticket_does_not_keep_it_by_removing_its_author() -> None:
-    """Found by the hunt: the loser's admission and the loser's removal of the inviter waited for each other, and were judged before
-    the settlement that both wait for."""
+    """Regression: the loser's admission and its removal of the inviter formed a cycle.
+
+    Both were evaluated before the record that settles the race, on which both depend.
+    """
     club = Club(MEMBER, MEMBER)
     ada, ben, eve = club.people
     ticket = club.ticket(ada)
@@ -527,8 +533,7 @@ def test_who_lost_a_ticket_does_not_keep_it_by_removing_its_author() -> None:
 
 
 def test_what_made_an_act_void_is_part_of_the_proof() -> None:
-    """Found by the hunt: a demotion that the elder's concurrent admission voided was valid for the next joiner, who was shown the
-    demotion as part of a past and not the admission."""
+    """Regression: a joiner's proof held a demotion but not the concurrent admission that voided it."""
     club = Club()
     (ada,) = club.people
     other = club.come(member=member_of(ada, ada))
@@ -549,7 +554,7 @@ def test_what_made_an_act_void_is_part_of_the_proof() -> None:
 
 
 def test_nobody_takes_a_computer_that_is_anothers() -> None:
-    """Not even a more senior member, nor by claiming it just when it removes the claimant."""
+    """This holds for a more senior member too, and for a claim concurrent with the claimant's removal."""
     club = Club(MEMBER, ADMINISTRATOR)
     _, thief, _ = club.people
     victim = club.come(ADMINISTRATOR, inviter=2)
@@ -562,7 +567,7 @@ def test_nobody_takes_a_computer_that_is_anothers() -> None:
 
 
 def test_who_names_a_past_without_administrators_inherits_nothing() -> None:
-    """A member picks of all acts those after which nobody would be administrator."""
+    """A member cites only those earlier actions after which the group would have no administrator."""
     club = Club(ADMINISTRATOR, MEMBER)
     ada, bob, eve = club.people
     gone = club.write(ada, ada.core.administering.leave(club.world.now))

@@ -1,4 +1,4 @@
-"""The text of a ticket: what comes back, and what people do to it on the way."""
+"""The text encoding of join tokens, and the errors for damaged tokens."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_what_is_no_ticket_is_called_mangled() -> None:
 def test_no_other_text_means_the_same_ticket() -> None:
     alphabet = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
     for length in range(1, 9):
-        # Base 32 leaves up to four spare bits at the end, and forgives a character that makes no whole byte.
+        # Base32 has up to four spare bits at the end and tolerates a character that completes no byte.
         text = write_ticket(msgspec.structs.replace(make_ticket(), group_name="a" * length))
         others = [text[:-1] + last for last in alphabet] + [text + last for last in alphabet]
         for other in others:

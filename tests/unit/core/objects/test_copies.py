@@ -1,4 +1,4 @@
-"""Copies of objects: placing, keeping and forgetting them; when they are remade, and when given up."""
+"""Object copies: placement, storage on request, repair and garbage collection."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def node(number: int) -> NodeId:
 
 
 def asked(outbox: Outbox) -> list[NodeId]:
-    """Whom the placing asked since the last look."""
+    """Drain the outbox and return the nodes that were asked to store a copy."""
     return [
         effect.to
         for effect in outbox.drain()
@@ -45,19 +45,19 @@ def asked(outbox: Outbox) -> list[NodeId]:
 
 
 def fetches(outbox: Outbox) -> list[FetchObject]:
-    """What is to be fetched since the last look."""
+    """Drain the outbox and return its fetch effects."""
     return [effect for effect in outbox.drain() if isinstance(effect, FetchObject)]
 
 
 def end(outbox: Outbox, outcome: Outcome) -> None:
-    """Tell who asked for it."""
+    """Pass `outcome` to the callback that is waiting for it."""
     asker = outbox.asker(outcome)
     assert asker is not None
     asker(outcome, NOW)
 
 
 class Placing:
-    """One placing, who is gone, and how it ended."""
+    """One placement in progress, with its offline nodes and its results."""
 
     def __init__(
         self, outbox: Outbox, candidates: list[NodeId], wanted: int = 3, kept: tuple[NodeId, ...] = (node(0),)
@@ -66,7 +66,7 @@ class Placing:
         self.placed: list[CopiesPlaced] = []
         self.all = CopyPlacing(CONFIG, outbox, lambda other: other not in self.gone)
         self.all.begin(OBJECT, 10, wanted, candidates, list(kept), (node(0),), self.placed.append, NOW)
-        # Ids are given in their order, and this is the first one.
+        # IDs are sequential, and the placement took the first one.
         self.nonce = Outbox(1).new_id()
 
     def answer(self, other: NodeId, kept: bool, reason: str = "", of: ObjectId = OBJECT) -> None:
@@ -111,7 +111,7 @@ def test_who_refuses_or_is_silent_or_gone_is_replaced_by_the_next() -> None:
 
 
 def test_who_is_silent_is_asked_again_before_it_is_given_up() -> None:
-    """It restarted perhaps, and knows of nothing."""
+    """The candidate may have restarted and forgotten the request."""
     outbox = Outbox(1)
     placing = Placing(outbox, [node(1), node(2), node(3)])
     assert asked(outbox) == [node(1), node(2)]
@@ -261,7 +261,7 @@ ALL = (A, B, C, D, E)
 
 
 class World:
-    """One node's repair, and what it asks for."""
+    """The copy repair of one node, with helpers that read its effects."""
 
     def __init__(self, me: NodeId = A, holds: bool = True) -> None:
         self.outbox = Outbox(1)
@@ -436,7 +436,7 @@ def test_all_objects_are_counted_in_their_turn() -> None:
     assert sorted(seen) == objects
 
 
-# Placing
+# Placement
 
 
 def test_who_says_that_it_is_about_it_gets_more_time() -> None:

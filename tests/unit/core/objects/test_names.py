@@ -1,4 +1,4 @@
-"""Named objects: which path leads where, what lost, and who may say so."""
+"""Named objects: path resolution, conflicting versions and write permissions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ NOW = Instant(0.0, 0.0)
 
 
 class Members:
-    """Nodes 0 and 1 are Ada's, 2 Ben's, 3 Eve's, who is a guest."""
+    """A membership view in which Ada owns nodes 0 and 1, Ben node 2, and Eve, a guest, node 3."""
 
     def __init__(self, lab: ModuleType) -> None:
         self.owners = {lab.secret(n).public: owner for n, owner in enumerate((ADA, ADA, BEN, EVE))}
@@ -62,7 +62,7 @@ class Members:
 
 
 class Desk:
-    """One node's book and names."""
+    """The record set and object names of one node."""
 
     def __init__(self, lab: ModuleType, number: int, members: Members) -> None:
         self.lab = lab

@@ -1,4 +1,4 @@
-"""What the API asks about objects: copies are placed, names are written, copies are counted; each is answered once."""
+"""API requests that place, name and count objects. Each request gets exactly one response."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def node(number: int) -> NodeId:
 
 
 class World:
-    """The views that are read, and the part under test among them."""
+    """The request handler under test, together with fakes of the views that it reads."""
 
     def __init__(self, others: Sequence[NodeId]) -> None:
         self.here = dict.fromkeys(others)
@@ -92,7 +92,7 @@ class World:
     def answer(
         self, request_id: int, topic: str, items: Sequence[Any], result: Callable[[int], Any], now: Instant
     ) -> None:
-        """In place of `Writes.answer`."""
+        """Stand in for the method that writes records and responds once they are durable."""
         self.written.append(items)
         self.durable = lambda copies: self.outbox.put(Answer(request_id, result(copies)))
 

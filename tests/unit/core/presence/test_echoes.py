@@ -1,4 +1,4 @@
-"""Who hears this node, by the envelopes of frames."""
+"""Liveness proofs: nonces echoed in frame headers show which peers receive this node's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When each node was here last: kept on the disk, for members only, and never a reason to fail."""
+"""Last-seen times: they are persisted, cover members only, and never cause a failure."""
 
 from __future__ import annotations
 

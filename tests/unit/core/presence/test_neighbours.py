@@ -1,4 +1,4 @@
-"""Whom a node watches and knocks at: the rings, the same for everybody, and introductions."""
+"""The monitoring rings of the failure detector, and introductions between nodes that cannot connect."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ STRANGER = NodeId(bytes([9]) * 32)
 
 
 class Around:
-    """One node's membership, presence and admission: everybody is a member, `WATCHER` watches `HIDDEN`."""
+    """Fake membership, presence and admission views, in which `WATCHER` monitors `HIDDEN`."""
 
     def __init__(self, own: NodeId, linked: tuple[NodeId, ...]) -> None:
         self.own = own
@@ -113,7 +113,7 @@ class Around:
 
 
 class Side:
-    """The introductions of one node, and what they asked for."""
+    """The introduction logic of one node, with helpers that read its effects."""
 
     def __init__(self, own: NodeId, *linked: NodeId) -> None:
         around = Around(own, linked)

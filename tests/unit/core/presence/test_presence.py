@@ -1,4 +1,4 @@
-"""Who is here: crashes, goodbyes, partitions, stalls, sleep, lies, and what an idle group costs. In the simulator, on bad lines."""
+"""Presence on lossy simulated links: crashes, partitions, stalls, sleep, false claims and idle traffic."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def lossy(count: int, seed: int = 1, gives: Contribution = GIVES, settle_s: floa
 
 
 def agree(group: SimGroup) -> bool:
-    """Whether everybody sees everybody who is up, and nobody else."""
+    """Return whether every running node sees exactly the running nodes as online."""
     here = tuple(sorted(one.node for one in group.up()))
     return all(one.core.presence.present() == here for one in group.up())
 
 
 def told(group: SimGroup, phase: PresencePhase, since_s: float = 0.0) -> dict[tuple[str, str], float]:
-    """(who, of whom): when it first concluded that."""
+    """Map each (observer, subject) pair to the time when the observer first reported `phase`."""
     found: dict[tuple[str, str], float] = {}
     for computer in group.computers:
         for at_s, notice in computer.notices:
@@ -54,7 +54,7 @@ def told(group: SimGroup, phase: PresencePhase, since_s: float = 0.0) -> dict[tu
 
 
 def known(group: SimGroup, gone: Computer, phase: PresencePhase, since_s: float) -> float:
-    """When the last of those who are up knew it; they knew nothing of that kind of anybody else."""
+    """Return the seconds until all running nodes reported `phase` for `gone`, and for no other node."""
     found = told(group, phase, since_s)
     assert list(dict.fromkeys(about for _, about in found)) == [gone.name]
     assert len(found) == len(group.up())
@@ -124,7 +124,7 @@ def test_partitions_mark_the_others_absent_and_heal(size: int, cut_off: int) -> 
     healed_s = group.world.now_s
     group.until(lambda: agree(group), 120.0)
     group.run(10.0)
-    # Those who come back believing everybody absent frighten nobody.
+    # Nodes that return believing everyone absent must not cause false absence reports.
     assert agree(group) and not told(group, ABSENT, healed_s)
 
 
@@ -137,7 +137,7 @@ def test_two_that_do_not_reach_each_other_see_each_other_through_others(both_way
         group.one_way([other], [one])
     since_s = group.world.now_s
     group.run(120.0)
-    # The other watchers hear it, so that nobody is even suspected.
+    # The other watchers still receive its heartbeats, so no node is even suspected.
     assert agree(group) and not told(group, ABSENT, since_s) and not told(group, SUSPECTED, since_s)
 
 
@@ -193,7 +193,7 @@ def test_a_restarted_node_dials_by_the_addresses_on_its_disk() -> None:
     node = group[0]
     node.power_off()
     group.run(10.0)
-    # The others cannot dial it any more, and its settings name nobody, so that it has to find them by itself.
+    # The others cannot dial the node and its settings list no peers, so it must use its stored addresses.
     for other in group.computers[1:]:
         other.core.presence._links._addresses.pop(node.node)
     node.settings.peers = ()
@@ -247,7 +247,7 @@ def test_an_idle_group_of_thirty_costs_little() -> None:
     assert 4.0 <= len(beats) / each <= 4.8
     assert (len(messages) - len(beats)) / each <= 0.2
     assert links <= 8.5
-    # iroh's own traffic is 48 bytes a second and link that presence wants to be kept.
+    # iroh adds 48 bytes per second for each link that presence keeps open.
     assert ((payload + UDP_AND_QUIC_BYTES * len(messages)) / each + 48 * links) * 8 <= 8000
 
 
@@ -269,12 +269,12 @@ def test_partners_hear_and_echo_each_other_once_a_second() -> None:
         for one, other in ((master, executor), (executor, master)):
             assert one.core.presence.echo_age_s(other.node, one.clock.boot_s()) < 4.5
             assert heard_age_s(one, other) < 3.2
-    # The pair lives until the last purpose ends.
+    # The pairing lasts until its last purpose ends.
     pair("another")
     pair("a test", ended=True)
     group.run(5.0)
     assert heard_age_s(master, executor) < 3.2
-    # Who can only send is heard, but does not echo.
+    # A node that can only send is still received, but it echoes no nonce.
     group.one_way(group.computers[:2] + group.computers[3:], [master])
     group.run(4.5)
     assert heard_age_s(executor, master) < 3.2
@@ -323,7 +323,10 @@ def test_a_lie_is_refuted_before_anybody_is_taken_for_absent() -> None:
 
 @pytest.mark.parametrize("told_by", ["itself", "others"])
 def test_who_counts_again_from_a_life_that_it_forgot_is_believed_in_the_end(told_by: str) -> None:
-    """Another announcement of the very same number: whoever sees both says so, or notices that it is meant."""
+    """Two announcements have the same number.
+
+    Their author notices that, or a peer that sees both reports it.
+    """
     group = lossy(3)
     node, other = group.computers[:2]
     former = node.core.presence.entry(node.node).announcement
@@ -347,7 +350,7 @@ def test_absent_members_are_dialled_about_once_per_ten_seconds_in_all() -> None:
     gone.power_off()
     group.run(10.0)
     for seconds, least, most in ((100.0, 3, 30), (700.0, 5, 40)):
-        # About once per ten seconds at first, then backed off to once a minute, in all.
+        # The whole group dials about every ten seconds at first, then backs off to once a minute.
         ears = Ears(group)
         group.run(seconds)
         assert least <= sum(dial.node == gone.node for _, dial in ears.of(Dial)) <= most
@@ -396,7 +399,7 @@ def test_whatever_happened_a_group_that_is_whole_again_agrees(
     group.run(1.0)
     group.heal()
     group.restart(*group.computers)
-    # Both sides of a healed cut dial each other about once in 10 to 60 s, each a random while apart.
+    # After a partition heals, each side dials the other at random intervals of about 10 to 60 s.
     group.until(lambda: agree(group), 240.0)
     group.until(lambda: len({one.core.presence._table.digest() for one in group.computers}) == 1, 240.0)
     assert agree(group)

@@ -1,4 +1,4 @@
-"""The record book, rule by rule; and what happens when an old disk comes back."""
+"""The rules of the record set, and recovery from log forks after a node restores an old disk."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_what_was_seen_is_dominated_whatever_the_stamps_say(lab: ModuleType) -> 
 
 
 def test_domination_survives_the_record_in_between(lab: ModuleType) -> None:
-    """b has seen a, c has seen b: whoever never met b still knows that c is later than a."""
+    """Record b has seen a, and c has seen b, so c supersedes a in any order of arrival."""
     one, two, three = lab.make_book(1), lab.make_book(2), lab.make_book(3)
     about = lab.key("a")
     (a,), _ = one.write(NOTES, [(about, b"a")], lab.instant())
@@ -140,14 +140,15 @@ def test_domination_survives_the_record_in_between(lab: ModuleType) -> None:
     (b,), _ = two.write(NOTES, [(about, b"b")], lab.instant())
     three.receive([b.signed])
     (c,), _ = three.write(NOTES, [(about, b"c")], lab.instant())
-    # Three never met a, but b told that a was seen; it hands on only what it has heard of itself.
+    # Node three never received a and knows of it only through b. It references only logs that it has received
+    # itself.
     four = lab.make_book(4)
     four.receive([c.signed, a.signed, b.signed])
     assert [record.body for record in four.concurrent(NOTES, about)] == [b"c"]
 
 
 def test_a_lie_about_the_future_is_not_handed_on(lab: ModuleType) -> None:
-    """A member claims to have seen a million records of another's log: honest overwrites do not repeat that."""
+    """A member claims to have seen a million records of another log. Honest overwrites do not repeat that."""
     book = lab.make_book()
     about = lab.key("a")
     honest = lab.forge(1, 1, about, b"honest")
@@ -216,7 +217,7 @@ def test_a_segment_moves_the_frontier_over_what_is_no_longer_live(lab: ModuleTyp
 
 
 def test_a_peers_word_alone_moves_nothing(lab: ModuleType) -> None:
-    """A segment that claims more than the author ever signed."""
+    """The segment claims more records than the author ever signed."""
     book = lab.make_book()
     one = lab.forge(1, 1, lab.key("a"))
     book.receive([one.signed], (Segment(log_name_of(one), 0, 10**9),), (NOTES,))
@@ -257,12 +258,13 @@ def test_numbers_ahead_are_bounded(lab: ModuleType) -> None:
     for number in (3, 4, 5, 2):
         book.receive([lab.forge(1, number, lab.key(str(number))).signed])
     book.receive([lab.forge(1, 1, lab.key("1")).signed])
-    # The numbers of 5 and 2 were forgotten, their records were not; a session moves the frontier on.
+    # The numbers 5 and 2 were not tracked, but their records are stored. Anti-entropy advances the frontier
+    # later.
     assert numbers(book) == [1, 2, 3, 4, 5]
     assert frontier(book) == [1]
 
 
-# What is rejected.
+# Rejected records.
 
 
 def bad_records(lab: ModuleType) -> dict[str, tuple[str, SignedRecord]]:
@@ -380,7 +382,7 @@ def test_a_topic_is_registered_once_and_before_use(lab: ModuleType) -> None:
         book.keys("unheard", "note")
 
 
-# The disk.
+# Persistence.
 
 
 def test_duplicates_are_not_written_again(lab: ModuleType) -> None:
@@ -467,7 +469,7 @@ def copy(durable: Durable) -> Durable:
 
 
 def forked(lab: ModuleType, lost: list[tuple[str, bytes]], anew: list[tuple[str, bytes]]) -> Any:
-    """Two nodes; the first writes `lost` while its neighbour listens, gets its old disk back, writes `anew` alone."""
+    """Return two nodes. The first replicates `lost`, restores an old disk, then writes `anew` offline."""
     group = lab.Lab(2)
     first, second = group.boxes
     first.write("common", b"common")
@@ -506,7 +508,10 @@ def test_both_branches_live_on_as_concurrent(lab: ModuleType, opener: int) -> No
 
 
 def test_a_shorter_branch_is_kept_too(lab: ModuleType) -> None:
-    """The lost branch went on with the key that the new one wrote: it must not swallow it."""
+    """The lost branch kept writing the key that the new branch wrote.
+
+    It must not supersede the new record.
+    """
     group = forked(lab, [("a", b"lost 1"), ("a", b"lost 2"), ("a", b"lost 3")], [("a", b"new")])
     group.meet_all()
     for box in group.boxes:
@@ -568,7 +573,7 @@ def test_own_records_that_come_back_late_are_no_fork(lab: ModuleType) -> None:
 
 
 def test_a_forked_node_that_crashes_at_once_has_not_forgotten(lab: ModuleType) -> None:
-    """The new log and what is said again in it are durable together."""
+    """The new log and the records rewritten into it are persisted atomically."""
     group = forked(lab, [("a", b"lost a")], [("a", b"new a")])
     first, second = group.boxes
     first.open(second)

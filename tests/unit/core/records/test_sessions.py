@@ -1,4 +1,4 @@
-"""Sessions: two nodes become equal; a peer that lies or errs makes no session endless, and nothing false is believed."""
+"""Anti-entropy sessions: two nodes converge, and a faulty peer can neither stall nor deceive a node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def give(box: Any, *records: Any) -> None:
 
 
 def conversation(group: Any) -> list[str]:
-    """Run until nothing is under way; returns the kinds of the messages."""
+    """Deliver messages until none is in flight, and return their type names."""
     said = []
     group.perform_all()
     while group.wire:
@@ -118,7 +118,7 @@ def test_a_truncated_delta_moves_the_frontier_to_its_last_record(lab: ModuleType
 
 
 def test_records_ahead_of_a_gap_are_exchanged_too(lab: ModuleType) -> None:
-    """Frontiers are equal, contents are not: only an inventory tells."""
+    """The frontiers are equal but the contents differ, which only an inventory reveals."""
     group = lab.Lab(2)
     first, second = group.boxes
     give(first, lab.forge(5, 3, lab.key("c")), lab.forge(5, 4, lab.key("d")))
@@ -144,7 +144,7 @@ def test_a_long_inventory_is_turned_page_by_page(lab: ModuleType) -> None:
 
 
 def test_a_record_below_equal_frontiers_is_found(lab: ModuleType) -> None:
-    """One node's frontier claims a record that it does not hold, for whatever reason: it gets it."""
+    """A node receives a record that its frontier covers but that it does not hold."""
     group = lab.Lab(2)
     first, second = group.boxes
     two, three = lab.forge(5, 2, lab.key("b")), lab.forge(5, 3, lab.key("c"))
@@ -265,7 +265,7 @@ def test_both_open_at_once(lab: ModuleType, who: tuple[int, int]) -> None:
 
 
 def test_an_opening_that_was_lost_does_not_block_the_peers(lab: ModuleType) -> None:
-    """Both directions: whoever opens second gets its session at once, not after a timeout."""
+    """In either direction, the node that opens second gets its session without waiting for a timeout."""
     for place in (0, 1):
         group = lab.Lab(2)
         first, second = group.boxes[place], group.boxes[1 - place]
@@ -358,7 +358,7 @@ def test_too_many_sessions_are_refused(lab: ModuleType) -> None:
     assert not first.sessions.is_open(others[2].id)
 
 
-# What sessions tell the book.
+# How sessions make the record set writable.
 
 
 def test_a_complete_session_permits_writing(lab: ModuleType) -> None:
@@ -392,7 +392,7 @@ def test_more_logs_than_a_summary_tells_become_equal_in_some_sessions(lab: Modul
 
 
 def open_session(lab: ModuleType, config: RecordConfig | None = None) -> tuple[Any, Any, int]:
-    """A session that the first node opened; the test plays the second."""
+    """Open a session from the first node. The test plays the second node."""
     group = lab.Lab(2, config=config)
     first, second = group.boxes
     give(first, lab.forge(5, 1, lab.key("a")))
@@ -468,7 +468,7 @@ def test_bad_answers_end_the_session(lab: ModuleType) -> None:
 
 
 def test_an_endless_peer_is_stopped(lab: ModuleType) -> None:
-    """It always has one more segment, and never a record."""
+    """The peer always offers one more segment but never sends a record."""
     first, second, session = open_session(lab, RecordConfig(session_messages_max=50))
     name = b"n" * 16
     first.receive(second.id, Summary(session, 1, (NOTES,), (Frontier(name, 2**50),)))

@@ -1,4 +1,4 @@
-"""Records spread: everybody once, whatever the size of the group; writes are acknowledged on min(2, present nodes)."""
+"""Record gossip: each node receives a message once, and writes are acknowledged on min(2, online) nodes."""
 
 from __future__ import annotations
 
@@ -283,7 +283,7 @@ def test_news_that_were_known_are_acknowledged_again(lab: ModuleType) -> None:
 
 @pytest.mark.parametrize("cut", range(12))
 def test_a_crash_between_any_two_effects_loses_nothing_acknowledged(lab: ModuleType, cut: int) -> None:
-    """The author crashes after `cut` effects; what it had answered is there, and no number is given twice."""
+    """The author crashes after `cut` effects. Acknowledged writes survive, and no number is reused."""
     group = lab.Lab(2)
     first, second = group.boxes
     for number in range(4):

@@ -1,4 +1,4 @@
-"""What a topic keeps: each author's quota, which everybody applies alike, and of streams the newest records."""
+"""Topic limits: per-author quotas that all nodes apply identically, and retention of the newest records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ORDERS = 20
 
 
 def flood(lab: ModuleType, rng: Random) -> list[Record]:
-    """What a liar might write: too many logs, subjects, versions and numbers, with honest claims now and then."""
+    """Return records that exceed every quota, some of them with valid `seen` entries."""
     records = []
     for log in (lab.log_of(1, nth) for nth in range(4)):
         for number in rng.sample(range(1, 15), 10):
@@ -31,7 +31,7 @@ def flood(lab: ModuleType, rng: Random) -> list[Record]:
 
 
 def give(book: Any, records: list[Record], lab: ModuleType, rng: Random) -> None:
-    """In pieces of any size."""
+    """Deliver the records in batches of random size."""
     start = 0
     while start < len(records):
         size = rng.randint(1, 5)
@@ -219,7 +219,7 @@ def test_the_newest_are_kept_whatever_their_key(lab: ModuleType) -> None:
 
 
 def test_what_is_dropped_counts_as_held(lab: ModuleType) -> None:
-    """One record far ahead: what lies more than the retention below it is not waited for."""
+    """After one record far ahead, the node does not wait for records outside the retention window."""
     book = lab.make_book(retention=KEPT)
     book.receive([lab.forge(1, 1, lab.key("a")).signed, lab.forge(1, 20, lab.key("b")).signed])
     assert numbers(book, lab) == [20]

@@ -1,4 +1,4 @@
-"""Floors of ballots, the alarm, and who is settled."""
+"""Ballot order, persisted ballot floors, alarms, and the rule for when a node counts as settled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a dispatcher claims: what a survey and the witnesses said, and what masters tell of themselves."""
+"""When a dispatcher claims mastership, given the reports of executors, witnesses and the master."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LACK = Vacancy(VacancyKind.UNKNOWN, 0.0, NOBODY, False)
 
 
 def survey() -> Survey:
-    """An executor that obeys the master of the old ballot says that it heard its node just now."""
+    """Return a survey in which an executor has just received a message from the old master's node."""
     entries = {EXECUTOR: InventoryEntry(SERVICE, OLD, 0.0, True)}
     return Survey(LACK, 1, 0.0, (EXECUTOR,), (MASTER, WITNESS), entries)
 
@@ -78,7 +78,7 @@ CAPACITY = Capacity(1.0, 0.0, 1, 0, 1, 0, 1)
 
 
 class Rule:
-    """It is this node's turn at once, and it does not contend."""
+    """An election rule under which this node claims immediately, without contention."""
 
     def claim_at_s(self, service: ServiceId, vacancy: Vacancy, now_s: float) -> float:
         return now_s
@@ -87,11 +87,11 @@ class Rule:
         return None
 
     def claimed(self, mastery: Mastery, now: Instant) -> None:
-        """Nothing is durable here."""
+        """Do nothing, because these tests persist no claims."""
 
 
 class Without(Masteries):
-    """This node has just come: it has heard of no master, and whatever it hears of one is no news."""
+    """The view of a newly started node that knows no master and ignores indirect reports of one."""
 
     def vacancy(self, mastery: Mastery, now: Instant) -> Vacancy:
         return LACK
@@ -101,7 +101,7 @@ class Without(Masteries):
 
 
 class Candidate:
-    """One dispatcher that holds the service to be without a master; an executor that obeyed it says it heard it."""
+    """A dispatcher that considers the service masterless, while an executor vouches for the old master."""
 
     def __init__(self, *, dispatchers: tuple[NodeId, ...]) -> None:
         config, presence = Config(), SimpleNamespace(echo_age_s=lambda node, now_s: inf)
@@ -133,7 +133,7 @@ class Candidate:
         return mastery
 
     def at(self, seconds: float) -> bool:
-        """Look at the service then. Returns whether it is claimed now."""
+        """Review the service at the given time, and return whether the dispatcher claims it."""
         self.candidacies.review(self.mastery, Instant(seconds, seconds))
         return any(isinstance(effect, Persist) for effect in self.outbox.drain())
 
@@ -170,7 +170,7 @@ NOW = Instant(100.0, 100.0)
 
 
 class Follower:
-    """One dispatcher that the master hears, and that was made a secondary in revision 1."""
+    """A dispatcher that the master appointed as a secondary in revision 1."""
 
     def __init__(self) -> None:
         presence = SimpleNamespace(entry=lambda node: None)
@@ -192,7 +192,7 @@ class Follower:
         self.tell(MasterKnowledge(SERVICE, BALLOT, 1, (ME, OTHER), ()))
 
     def tell(self, message: MasterKnowledge | MasterDelta) -> list[object]:
-        """What it answers."""
+        """Deliver a message from the master and return the responses."""
         if isinstance(message, MasterKnowledge):
             self.agreement.knowledge(MASTER, message, NOW)
         else:
@@ -201,12 +201,12 @@ class Follower:
 
 
 def announced(revision: int) -> MasterDelta:
-    """What a master tells whoever returns."""
+    """Return the announcement that a master sends to a returning node."""
     return MasterDelta((MasteryEntry(SERVICE, BALLOT, revision),), True, False)
 
 
 def test_who_missed_that_it_is_no_secondary_any_more_asks() -> None:
-    """It took itself for one on and on, and for a moment for the successor of a master that told it nothing any more."""
+    """Regression: the node stayed a secondary forever, and briefly took itself for the master's successor."""
     follower = Follower()
     (asked,) = follower.tell(announced(2))
     assert isinstance(asked, MastershipAnswer) and asked.wants == (SERVICE,)

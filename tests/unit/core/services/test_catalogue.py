@@ -1,4 +1,4 @@
-"""The catalogue: what exists, who may change it, who holds a name."""
+"""The service catalog: operations, permissions, conflicts and name ownership."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ADA, BEN, EVE = (MemberId(digest(name)) for name in (b"ada", b"ben", b"eve"))
 
 
 class Members:
-    """A membership that tests change: nodes 0 and 1 are Ada's, 2 Ben's, 3 Eve's; Ben may be administrator."""
+    """A mutable membership view in which Ada owns nodes 0 and 1, Ben node 2, and Eve node 3."""
 
     group_name = "test"
     election = Election.HASHING
@@ -73,12 +73,12 @@ NOW = Instant(0.0, 0.0)
 
 
 def services(concluded: Sequence[Any]) -> list[ServiceId]:
-    """The services that are other than before."""
+    """Return the IDs of the services that changed."""
     return [service for one in concluded for service in one.services]
 
 
 class Desk:
-    """One node's book and catalogue."""
+    """The record set and service catalog of one node."""
 
     def __init__(self, lab: ModuleType, number: int, members: Members) -> None:
         self.lab = lab
@@ -279,7 +279,7 @@ def test_a_tombstone_is_small_and_takes_its_logs_records_along(ada: Desk) -> Non
 
 
 def test_others_cannot_change_eliminate_or_take_over(ada: Desk, eve: Desk) -> None:
-    """Eve's node writes whatever it likes, with a `seen` that covers everything Ada did."""
+    """Eve's node writes arbitrary records that causally follow all of Ada's."""
     service = ada.create("calendar")
     (before,) = ada.catalogue.services()
     eve.hear(ada)
@@ -298,7 +298,7 @@ def test_others_cannot_change_eliminate_or_take_over(ada: Desk, eve: Desk) -> No
     assert ada.catalogue.services() == (before,)
     assert not ada.catalogue.eliminated(service)
     assert ada.book.receive([foreign.signed]).rejected == 1, "the id is not Eve's"
-    # Ada goes on as if nothing had been said.
+    # Ada's later changes apply as if Eve had written nothing.
     assert ada.write(ada.catalogue.scale(service, 4, ADA), 1) == [service]
     assert ada.catalogue.services()[0].replicas == 4
 
@@ -369,7 +369,7 @@ def test_a_claim_survives_modification_but_not_renaming(ada: Desk, ben: Desk) ->
 
 
 def test_a_new_name_is_a_new_claim(ada: Desk, ben: Desk) -> None:
-    """Ada's service is older, but Ben had the name first."""
+    """Ada's service is older, but Ben claimed the name first."""
     mine = ada.create("calendar", seconds=10)
     his = ben.create("agenda", seconds=50)
     ada.write(ada.catalogue.modify(mine, specification("agenda", ADA), ADA), 92)

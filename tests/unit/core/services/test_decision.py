@@ -1,4 +1,4 @@
-"""What a master decides, case by case, and what must hold in any case."""
+"""A master's placement decisions: specific cases, and invariants that hold in every situation."""
 
 from __future__ import annotations
 
@@ -199,7 +199,9 @@ def test_what_decides_is_what_there_is_not_its_order(given_situation: Situation)
 
 
 def test_the_only_one_that_can_be_had_is_replaced_by_stopping_it() -> None:
-    """Three are wanted, one executor exists: a new version would never come (found by chaos, seed 160014)."""
+    """Regression (chaos seed 160014): with three replicas wanted and one executor, an update never
+    started.
+    """
     old = ready(1, old=True)
     assert decide(situation(3, old, free=False)).stops == (), "others may still come"
     assert decide(situation(3, old, free=False, short_for_long=True)).stops == (old.node,)

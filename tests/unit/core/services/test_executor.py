@@ -1,4 +1,4 @@
-"""Whose orders an executor obeys: by ballot, sender and echo, also over restarts. Nobody masters anything here; orders are made up."""
+"""Which orders an executor accepts, by ballot, sender and liveness proof. The tests forge the orders."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from colla.sim.group import GIVES, SimGroup
 
 
 class Orders:
-    """A group without dispatchers, an active service, and the executor that is given orders for it."""
+    """A group without dispatchers, an active service, and an executor that receives orders for it."""
 
     def __init__(self) -> None:
         agents = tuple(kind for kind in GIVES.agents if kind is not AgentKind.DISPATCHER)
@@ -46,7 +46,7 @@ class Orders:
         hear(self.executor, by.node, StopOrder(self.service, replica, ballot, 0.0, "told"))
 
     def code(self, order: str, by: Computer, ballot: Ballot) -> str:
-        """How the executor answers; empty when it obeys."""
+        """Send an order and return the executor's error code, or an empty string if it accepted."""
         getattr(self, order)(by, ballot)
         self.group.run(0.5)
         return self.ears.sent(OfferAnswer, StopAnswer)[-1][2].code
@@ -80,7 +80,7 @@ def test_orders_count_by_ballot_sender_and_echo(orders: Orders) -> None:
 
 
 def test_a_ballot_is_on_disk_before_it_is_obeyed_although_offers_cross(orders: Orders) -> None:
-    """Found by chaos (seed 201552): the second ballot was pledged and never persisted, and obeyed from then on."""
+    """Regression (chaos seed 201552): the executor obeyed the second ballot without ever persisting it."""
     orders.offer(orders.one, orders.low)
     orders.offer(orders.other, orders.high)
     orders.group.run(1.0)
@@ -90,7 +90,7 @@ def test_a_ballot_is_on_disk_before_it_is_obeyed_although_offers_cross(orders: O
 
 
 def test_a_replica_is_reported_to_whom_it_was_promised_before_that_is_on_disk(orders: Orders) -> None:
-    """Found by chaos (seed 38187): the report left it out, so that the master took it for gone and offered once more."""
+    """Regression (chaos seed 38187): the report omitted the replica, so the master offered it again."""
     assert orders.code("offer", orders.one, orders.low) == ""
     orders.executor.disk.speed = DiskSpeed(flush_s=1.0, slow_share=0.0)
     orders.offer(orders.other, orders.high)

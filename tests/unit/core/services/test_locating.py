@@ -1,4 +1,4 @@
-"""The user agent: whom it asks for locations, what it believes, and how it answers the API."""
+"""Service discovery in the user agent: whom it queries, which responses it trusts, and its API results."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def node(number: int) -> NodeId:
 
 
 class World:
-    """The views that a user agent reads, and the agent among them."""
+    """The user agent under test, together with fakes of the views that it reads."""
 
     def __init__(self, others: Sequence[NodeId]) -> None:
         self.here = dict.fromkeys(others)
@@ -66,7 +66,7 @@ class World:
         self.hear = table([self.agent])
 
     def tell(self, *about: Any) -> None:
-        """A message of a peer, a timer, or a request."""
+        """Dispatch a peer message, a timer or a request to the agent."""
         (hear,) = next(self.hear[type(one)] for one in about if type(one) in self.hear)
         hear(*about)
 
@@ -98,11 +98,11 @@ class World:
         return self.outbox.drain()
 
     def asked(self) -> list[NodeId]:
-        """Whom the agent asked where the service is, since the last look."""
+        """Drain the outbox and return the nodes that were sent a location query."""
         return [e.to for e in self.effects() if isinstance(e, Send) and isinstance(e.message, Locate)]
 
     def fire(self, effects: Sequence[Effect], late_s: float = 0.0) -> Instant:
-        """Let the last timer among the effects be due; returns the moment."""
+        """Fire the last timer among `effects` and return the time at which it fired."""
         wake = [effect for effect in effects if isinstance(effect, WakeAt)][-1]
         now = NOW.later(wake.at_s - NOW.boot_s + late_s)
         self.tell(wake.timer, late_s, now)
@@ -137,7 +137,7 @@ def test_who_is_not_master_leads_to_it_and_is_believed_only_where_nothing_is_kno
     world.agent.watch(SERVICE, NOW)
     first, second = world.asked()
     (master,) = (one for one in world.here if one not in (first, second))
-    # Who was not asked is not believed, whatever it says.
+    # Unsolicited responses are ignored.
     for unasked in (located(1), located(1, authoritative=False, master=first)):
         world.tell(master, unasked, NOW)
         assert world.agent.locations(SERVICE) == () and world.effects() == []
@@ -183,7 +183,7 @@ def test_a_master_that_died_with_its_replica_is_left_before_its_absence_is_known
     asked = world.asked()
     assert len(asked) > 1 and asked[0] == master
     successor = next(one for one in world.here if one not in asked)
-    # Many requests fail in the same moment; the group is asked once for them.
+    # Many requests fail at the same time, but the group is queried only once.
     world.agent.location_failed(SERVICE, ReplicaId(b"\x01" * 16), NOW.later(2.1))
     assert world.asked() == []
     world.tell(asked[1], located(1, authoritative=False, master=master), NOW.later(2.2))

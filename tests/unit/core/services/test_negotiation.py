@@ -1,4 +1,4 @@
-"""The negotiation of the contention election: exactly one of any contenders goes on, whatever they draw."""
+"""The contention election: exactly one contender proceeds, whatever wait times they draw."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BEFORE = Instant(0.0, 0.0)
 
 
 class Contender:
-    """One dispatcher that knows of no master, and draws this wait; `deaf` ones send but hear nothing."""
+    """A dispatcher that knows no master and draws `wait_s`. A `deaf` one sends but receives nothing."""
 
     def __init__(self, number: int, wait_s: float, deaf: bool, others: int = 0) -> None:
         self.id = NodeId(bytes([number]) * 32)
@@ -50,20 +50,20 @@ class Contender:
         self.candidacies = Candidacies(setting, lambda: rule, masteries, lambda mastery, now: None)
 
     def contend(self, now: Instant) -> None:
-        """Nobody answers as a witness."""
+        """Start contending after a survey to which no witness responds."""
         self.candidacies.review(self.mastery, BEFORE)
         self.outbox.drain()
         self.candidacies.review(self.mastery, now)
 
     def hear(self, peer: NodeId, message: Contention, proof: Proof, now: Instant) -> float:
-        """Until when it holds back."""
+        """Deliver a contention message and return the time until which this dispatcher holds back."""
         self.echoes.heard(peer, proof, now)
         self.candidacies.contention(peer, message, now)
         return self.mastery.hold_until_s
 
 
 def negotiate(waits: list[float], deaf: set[int], seed: int) -> list[int]:
-    """Everybody contends at once; messages arrive in any order. Returns who is not silenced."""
+    """Let all dispatchers contend at once, with random message order. Return those that did not yield."""
     now, rng = Instant(1.0, 1.0), Random(seed)
     contenders = {
         c.id: c for c in (Contender(n, wait_s, n in deaf, len(waits)) for n, wait_s in enumerate(waits))

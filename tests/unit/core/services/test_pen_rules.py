@@ -1,4 +1,4 @@
-"""The pure parts of the pen: who is enough, which state stays, who gets a seat, who is steady."""
+"""Pure volume rules: quorums, choosing between branches, replica placement and node stability."""
 
 from __future__ import annotations
 

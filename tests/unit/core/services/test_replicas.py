@@ -1,4 +1,4 @@
-"""The executor's small pieces: the owner's will, back-off, and the table of replicas with its cells."""
+"""Executor building blocks: contribution limits, restart backoff and the persisted replica table."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_an_environment_that_does_not_say_how_it_isolates_counts_as_the_weakest(
     wants = msgspec.structs.replace(owner(strangers="bubblewrap"), isolation=())
     refused = refuses_service(wants, SPECIFICATION, "otto")
     assert refused is not None and refused.code == "isolation"
-    # While its program is brought back it is not known, and its replicas are left alone.
+    # While the environment restarts, its isolation is unknown and its replicas keep running.
     assert refuses_service(msgspec.structs.replace(wants, environments=()), SPECIFICATION, "otto") is None
     assert weaker("of the future", "bubblewrap") and not weaker("webassembly", "bubblewrap")
     assert set(ISOLATIONS) == set(get_args(Isolation))

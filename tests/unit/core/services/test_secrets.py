@@ -1,4 +1,4 @@
-"""Secrets: who may set them, who can read them, what a change does to the version, and what is bounded."""
+"""Secrets: write permissions, key distribution, effect on the service version, and limits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NOW = Instant(0.0, 1_000.0)
 
 
 class Members:
-    """Nodes 0 and 1 are Ada's, 2 Ben's, 3 Eve's."""
+    """A membership view in which Ada owns nodes 0 and 1, Ben node 2, and Eve node 3."""
 
     def __init__(self, lab: ModuleType) -> None:
         self.owners = {NodeId(lab.secret(n).public): who for n, who in enumerate((ADA, ADA, BEN, EVE))}
@@ -60,7 +60,7 @@ class Members:
 
 
 class Desk:
-    """One node: its records, catalogue, keyring and what it may write."""
+    """The records, catalog, keyring and secret writer of one node."""
 
     def __init__(self, lab: ModuleType, number: int, durable: Durable | None = None) -> None:
         self.lab, self.members = lab, Members(lab)

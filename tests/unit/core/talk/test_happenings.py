@@ -1,4 +1,4 @@
-"""Topics' names, subscribers' cursors, and what is told how often."""
+"""Group events: topic names, subscriber cursors and rate limiting."""
 
 from __future__ import annotations
 
@@ -101,7 +101,9 @@ def test_a_group_that_tells_nothing() -> None:
     ("topic", "kind"), [(TOPIC_HAPPENINGS, KIND_PUBLISHED), (TOPIC_EVENTS, KIND_HAPPENED)]
 )
 def test_a_kind_in_the_other_topic_says_nothing(topic: str, kind: str) -> None:
-    """Found by fuzzing: nobody had looked at its body, and reading it failed at every node that was asked for events."""
+    """Regression (fuzzing): the body was never validated, and decoding it broke event queries on
+    every node.
+    """
     secret = SecretKey(bytes(32))
     log = Log(NodeId(secret.public), LogId(bytes(16)), topic)
     payload = Payload(log, 1, Key(kind, bytes(16)), Stamp(1), (), b"no event")

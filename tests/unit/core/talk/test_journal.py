@@ -1,4 +1,4 @@
-"""Places: given once, in each author's order, found again after a restart; forks and authors that do not count (yet)."""
+"""Journal positions: unique, in each author's order, and stable across restarts and log forks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KEPT = Retention(50, 10**6)
 
 
 class Reader:
-    """A book that is given records, and a journal over it."""
+    """A record set that receives records, and a journal on top of it."""
 
     def __init__(self, lab: ModuleType, durable: Durable | None = None, retention: Retention = KEPT) -> None:
         self.lab = lab
@@ -41,7 +41,7 @@ class Reader:
         self.take(())
 
     def give(self, *records: Any) -> list[int]:
-        """The places that are given then."""
+        """Deliver the records and return the positions that the journal assigns."""
         changes = self.book.receive([record.signed for record in records]).changes
         return self.take(changes)
 

@@ -1,4 +1,4 @@
-"""Letters open for their recipients' computers, and only in the record that they were written into."""
+"""Encrypted messages can be read only by the recipients' nodes and only in their original record."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_recipients_read_it_and_others_do_not() -> None:
         assert open_letter(GROUP, NODES[0], letter, NODES[number], KEYS[number]) == CONTENT
     assert not is_for(letter, NODES[3])
     assert open_letter(GROUP, NODES[0], letter, NODES[3], KEYS[3]) is None
-    # Another's part does not open with one's own key.
+    # Another recipient's wrapped key does not open with this node's key.
     assert open_letter(GROUP, NODES[0], letter, NODES[1], KEYS[3]) is None
     assert b"eight" not in encode_body(letter)
 

@@ -1,4 +1,4 @@
-"""What the API asks about messages and events: refusals, pages, and answers that are held back until there is news."""
+"""API requests for messages and events: validation, pagination and long polling."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_who_has_just_started_waits_for_the_permission_to_write(group: SimGroup)
 
 
 def test_with_peers_of_an_older_version_only_writing_is_allowed_in_the_end(group: SimGroup) -> None:
-    """They hold neither messages nor events: no session ever covers these, and no fork of a log can be known there."""
+    """Older peers hold no messages or events, so no session covers these topics or can reveal a fork."""
     found = group[0].core
     found.book._writable.clear()
     found.book.opened((TOPIC_MEMBERSHIP, TOPIC_CATALOGUE))

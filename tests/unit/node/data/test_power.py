@@ -1,4 +1,4 @@
-"""Three seats lose their power in the midst of writing, again and again: each has a whole state, and no older one than it told."""
+"""Repeated power loss during writes leaves each volume replica with a complete, acknowledged state."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ async def write_for_ever(base: Path) -> None:
 
 
 async def failure(base: Path, seed: int, commits: int, *more: str) -> bool:
-    """Whether all have what they had told."""
+    """Cut the power during writes, and return whether every node kept what it had acknowledged."""
     dice, paths = Random(seed), f"PYTHONPATH={os.pathsep.join(sys.path)}"
     command = [*power.on_mains(base), paths, sys.executable, __file__, str(base), *more]
     child = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     try:
         lines = [await child.stdout.readline() for _ in range(commits)]
-        await asyncio.sleep(dice.random() / 50)  # Any moment is a good one.
+        await asyncio.sleep(dice.random() / 50)  # The power may fail at any moment.
     finally:
         child.kill()
     told = (lines[-1] + (await child.communicate())[0]).split(b"\n")[-2].split()

@@ -1,4 +1,4 @@
-"""Three seats on real files: feeding, the fence, successors, damage, full disks, branches, held answers."""
+"""Three volume replicas on real files: replication, fencing, failover, corruption and the output gate."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PHOTO = randbytes(300_000)
 
 @pytest.fixture
 async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
-    """The first writes, and all have a photo."""
+    """Yield three nodes and the primary's sidecar. The first node is primary, and all hold one file."""
     monkeypatch.setattr(seats, "TIDY_EVERY_S", 0.05)
     monkeypatch.setattr(seats, "RECENT_S", 0.0)
     defects: list[object] = []

@@ -1,4 +1,4 @@
-"""A seat's file beside a naive tree, and what it does with lies and damage."""
+"""The volume store, compared with a simple in-memory model and given invalid or corrupt data."""
 
 from __future__ import annotations
 

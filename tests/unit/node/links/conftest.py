@@ -1,4 +1,4 @@
-"""Fixtures for tests of links as iroh provides them."""
+"""Fixtures for the tests of iroh links."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from colla.node.links.iroh_links import IrohLinks
 
 @pytest.fixture(autouse=True)
 def patient_dials(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A dial between two living nodes gets through, however busy the computer is."""
+    """Raise the dial timeout so that dials between live nodes succeed on a loaded machine."""
     monkeypatch.setattr(IrohLinks.dial, "__defaults__", (600.0,))
 
 
 @pytest.fixture
 async def bind() -> AsyncIterator:
-    """`await bind(seed, port=0, host="127.0.0.1", alpn=…)` gives (links, recorder); all are closed at the end."""
+    """Yield an async factory that returns (links, recorder). All links are closed after the test."""
     bound: list[IrohLinks] = []
 
     async def make(seed: int, port: int = 0, host: str = "127.0.0.1", alpn: bytes = b"colla/test"):

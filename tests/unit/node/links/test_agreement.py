@@ -1,4 +1,4 @@
-"""Exactly one link per pair: every interleaving of two dials, losses and restarts, exhaustively."""
+"""Two nodes agree on exactly one link under every interleaving of dials, losses and restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOW, HIGH = b"\x01" * 32, b"\x02" * 32
 
 
 class Side:
-    """One node's agreement, and the connection that it takes for the link."""
+    """One node's link agreement state and the connection that it uses as the link."""
 
     def __init__(self, my_id: bytes, peer_id: bytes, incarnation: bytes) -> None:
         serials = itertools.count(1)
@@ -30,7 +30,7 @@ class Side:
 
 
 class Dial:
-    """A dial as its three steps: hello, answer, conclusion."""
+    """A dial in three steps: hello, reply and conclusion."""
 
     def __init__(self, name: str, dialler: Side, dialled: Side, forced: bool = False) -> None:
         self.name, self.dialler, self.dialled, self.forced = name, dialler, dialled, forced

@@ -1,4 +1,4 @@
-"""Finding others by multicast DNS, on the loopback interface; and no harm where there is none."""
+"""Peer discovery by multicast DNS on loopback, and behavior without multicast."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the garbage collector finds of iroh is not freed where the collector happens to run: iroh may hold its locks there."""
+"""iroh objects in reference cycles are freed on a separate thread, because iroh may hold locks during GC."""
 
 import gc
 import threading

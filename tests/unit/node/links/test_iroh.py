@@ -1,4 +1,4 @@
-"""What is peculiar to iroh: its patch, its ports, its quirks, malformed peers."""
+"""Behavior specific to iroh: our copy patch, port binding, addresses and malformed peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from colla.node.links.reachability import Reachability
 
 
 def test_iroh_still_needs_the_patch() -> None:
-    """When this fails, upstream has mended its slow copy: delete `copy_faster` and its call."""
+    """If this fails, iroh has fixed its slow buffer copy. Delete our patch and the call that installs it."""
     assert endpoint.copy_faster()
     for original in (endpoint.ORIGINAL_WRITE, endpoint.ORIGINAL_PACK_INTO):
         source = inspect.getsource(original)
@@ -120,7 +120,7 @@ async def test_ones_own_addresses_are_no_news(bind, monkeypatch) -> None:
 
 @pytest.fixture
 async def raw(bind):
-    """A connection to links under test, made by hand, whose first bytes are ours."""
+    """Yield a raw iroh connection to the links under test, before any handshake bytes are sent."""
     links, heard = await bind(1)
     options = iroh.EndpointOptions(preset=iroh.preset_minimal(), bind_addr="127.0.0.1:0")
     endpoint = await iroh.Endpoint.bind(options)

@@ -1,4 +1,4 @@
-"""The pure parts: addresses, queues of frames, bounds on strangers, counters."""
+"""The pure parts of links: addresses, frame queues, limits for unauthenticated peers, and counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether others can reach a node, what it tells them of where, and dials that routers hold up."""
+"""Inbound reachability, advertised addresses, and dials that are delayed by NAT."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ GLOBAL = "192.88.99.7"
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """An address at which somebody takes packets and never answers."""
+    """Yield an address that receives packets and never responds."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{taken.getsockname()[1]}"
 
 
 def come_from(monkeypatch: pytest.MonkeyPatch, origin: str) -> None:
-    """Whoever connects seems to come from `origin`."""
+    """Make every incoming connection appear to come from `origin`."""
     receive = Door._receive
     monkeypatch.setattr(Door, "_receive", lambda self, incoming, _: receive(self, incoming, origin))
 
@@ -98,7 +98,7 @@ async def test_a_neighbour_proves_nothing(bind, monkeypatch, origin: str) -> Non
 
 
 async def test_who_was_spoken_to_before_proves_nothing(bind, monkeypatch) -> None:
-    """The router may have let them in as an answer."""
+    """The NAT may have accepted the connection as a reply to the earlier dial."""
     own(monkeypatch, "192.168.1.2")
     come_from(monkeypatch, f"{GLOBAL}:4100")
     (a, a_heard), (b, _) = await bind(1), await bind(2)

@@ -1,4 +1,4 @@
-"""Relays of members: they join nodes without an address, admit by key, survive bad clients, and follow their owners."""
+"""Member-run relays: forwarding, authentication by key, misbehaving clients and configuration changes."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_its_port_may_be_taken(relay) -> None:
 
 
 class Client:
-    """A client of our own, to say what iroh never would."""
+    """A hand-written relay client that can send messages which iroh never would."""
 
     def __init__(self, session: aiohttp.ClientSession, port: int, seed: int) -> None:
         self.session, self.port, self.key = session, port, SecretKey(bytes([seed]) * 32)
@@ -202,7 +202,7 @@ async def test_a_client_that_reads_nothing_loses_packets_and_nobody_else_does() 
 
 
 class Group:
-    """The group as one node sees it: which relays its present nodes offer. The first is of its own member."""
+    """One node's view of the relays that online nodes offer. The first belongs to its own member."""
 
     def __init__(self) -> None:
         self.offered: list[str] = []
@@ -216,7 +216,7 @@ class Group:
 
 
 class Links:
-    """Uses relays; none of them ever answers."""
+    """Fake links that record which relays are in use. No relay ever responds."""
 
     def __init__(self) -> None:
         self.used: list[str] = []
@@ -240,7 +240,7 @@ async def made(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Relaying,
 
 
 def taken() -> tuple[socket.socket, int]:
-    """A TCP port that another program has."""
+    """Listen on a free TCP port, and return the socket and the port."""
     other = socket.socket()
     other.bind(("0.0.0.0", 0))
     other.listen()
@@ -273,7 +273,7 @@ async def test_a_relay_whose_port_is_taken_runs_as_soon_as_it_is_free(made: Any)
 
 
 async def test_the_owner_moves_and_ends_the_relay(made: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though ending it takes longer than the pause after which it is looked whether it runs."""
+    """This works even if closing the relay takes longer than the interval of the restart check."""
     close = Relay.close
 
     async def close_slowly(relay: Relay) -> None:

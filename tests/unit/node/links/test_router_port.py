@@ -1,4 +1,4 @@
-"""A port is kept open at a router that stands on the loopback interface."""
+"""Port mapping (PCP, NAT-PMP and UPnP) against a fake router on loopback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores that are closed again, and nodes that give each other what is in them."""
+"""Fixtures for object stores and for a fake network that transfers objects between them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GIB = 1 << 30
 
 
 class Net:
-    """Nodes with stores, and streams to them. A node without a store cannot be reached."""
+    """Nodes with object stores, reached by in-memory streams. A node without a store is unreachable."""
 
     def __init__(self) -> None:
         self.stores: dict[NodeId, ObjectStore] = {}
@@ -45,7 +45,7 @@ class Net:
 
 
 class Stores:
-    """Opens stores under the test's folder; the damage that each reports is in `damage`."""
+    """A factory for stores in the test's directory. It collects their corruption reports in `damage`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -58,7 +58,7 @@ class Stores:
         return store
 
     def files(self, name: str = "store") -> dict[str, int]:
-        """All chunk, marker and temporary files of a store, with their lengths."""
+        """Return the size of every chunk, marker, temporary and quarantined file, by relative path."""
         root = self.folder / name
         kinds = ("chunks", "held", "partial", "temporary", "quarantine")
         found = [path for kind in kinds for path in (root / kind).rglob("*") if path.is_file()]
@@ -85,7 +85,7 @@ async def net() -> AsyncIterator[Net]:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Path:
-    """A folder with nested, empty, executable and large files."""
+    """Return a directory with nested, empty, executable and large files."""
     folder = tmp_path / "site"
     write(folder / "index.html", b"<h1>hello</h1>")
     write(folder / "empty.txt", b"")
@@ -102,7 +102,7 @@ def write(path: Path, data: bytes) -> Path:
 
 
 def noise(size: int, seed: int = 0) -> bytes:
-    """Bytes that do not repeat, the same each time."""
+    """Return deterministic pseudorandom bytes."""
     from random import Random
 
     return Random(seed).randbytes(size)

@@ -1,4 +1,4 @@
-"""Objects as folders: whole or not there, used again when intact; sealed ones say nothing to whoever has no key."""
+"""Materializing objects as directories: atomicity, reuse of intact targets, and encrypted objects."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ async def test_what_a_crash_left_unfinished_is_removed_at_the_next_start(
     def crash(self: Path, target: Path) -> Path:
         raise Crash
 
-    # A crash runs no cleaning up.
+    # A real crash runs no cleanup.
     monkeypatch.setattr(Path, "rename", crash)
     monkeypatch.setattr(materialiser, "remove_tree", lambda path: None)
     monkeypatch.setattr(Path, "unlink", lambda self, missing_ok=False: None)
@@ -247,7 +247,8 @@ async def test_a_folder_comes_back_as_it_was(stores: Any, site: Path, tmp_path: 
     assert b"index.html" not in data, "not even names are told"
 
 
-# The index of one file takes 4 bytes for its length and about 20: these lengths end before, at and after a segment.
+# A one-file index takes a 4-byte length plus about 20 bytes, so these sizes end before, at and after a
+# segment boundary.
 @pytest.mark.parametrize(
     "size", [0, 1, SEGMENT_BYTES - 60, *range(SEGMENT_BYTES - 26, SEGMENT_BYTES - 12), 2_500_000]
 )
@@ -284,7 +285,7 @@ async def test_what_is_not_sealed_is_no_sealed_object(stores: Any, site: Path, t
 
 
 def sealed_stream(entries: list[Entry], content: bytes, folder: bool = True, version: int = 1) -> bytes:
-    """What a liar with the key may have written, as one segment."""
+    """Return a single encrypted segment, as a malicious key holder could craft it."""
     index = msgspec.msgpack.encode(Index(version, folder, tuple(entries)))
     return ContentCipher(bytes(32)).seal(0, True, len(index).to_bytes(4, "big") + index + content)
 

@@ -1,4 +1,4 @@
-"""The object store: what is put stays, byte for byte, whatever happens around it: crashes, damage, interrupted puts."""
+"""The object store keeps stored data intact through crashes, corruption and interrupted puts."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_what_is_missing_or_empty(stores: Any, tmp_path: Path) -> None:
 
 
 async def test_an_unreadable_file_or_folder(stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The tests may run as root, whom permissions do not stop.
+    # The tests may run as root, which ignores file permissions.
     store = await stores.open()
     really_open, really_scan = os.open, os.scandir
 
@@ -224,7 +224,7 @@ async def test_a_file_that_changes_meanwhile_is_an_error(
     assert stores.files() == {}
 
 
-# Damage
+# Corruption
 
 
 async def test_a_corrupt_chunk_is_noticed_put_aside_and_healed_by_putting(stores: Any, site: Path) -> None:
@@ -299,7 +299,7 @@ async def test_the_quarantine_is_bounded(stores: Any, monkeypatch: pytest.Monkey
     assert len([path for path in stores.files() if path.startswith("quarantine/")]) == 2
 
 
-# Sharing, quota, full disk
+# Deduplication, quota and full disks
 
 
 async def test_deleting_one_object_keeps_what_the_other_needs(
@@ -370,7 +370,7 @@ async def test_a_full_disk_loses_nothing_and_leaves_nothing(
     assert store.has(kept.object)
     stored = await store.put(site)
     monkeypatch.setattr(os, call, full)
-    if call != "fsync":  # What was materialised is not synchronised: see there.
+    if call != "fsync":  # Materialized files are not synced.
         assert (await error_of(store.materialise(stored.object, tmp_path / "out"))).code == "disk_full"
         monkeypatch.undo()
         assert names(tmp_path) == ["site", "store"]
@@ -512,7 +512,7 @@ async def test_damage_while_not_running_is_told_at_the_start(
     assert [damage.chunk for damage in stores.damage] == [harmed]
     assert stores.damage[0].objects == (stored.object,)
     assert not again.has(stored.object)
-    # With its manifest gone nobody knows what belongs to the object; all the same its chunks stay.
+    # Without the manifest, the store cannot tell which chunks belong to the object, but it keeps them.
     assert again.total_bytes() == size - lost
     await again.put(site)
     assert again.has(stored.object)
@@ -579,7 +579,7 @@ asyncio.run(main())
 
 
 def put_until_killed(folder: Path, acknowledged: int) -> list[str]:
-    """What a process said before it was killed in the middle of its work."""
+    """Kill a process in the middle of storing objects, and return the lines that it printed."""
     command = [sys.executable, "-c", KILLED, str(folder), str(acknowledged)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -613,7 +613,7 @@ async def test_a_killed_process_loses_nothing_acknowledged(
 
 
 class Killed(BaseException):
-    """The process ends in the middle: nothing is cleaned up."""
+    """Simulates the process being killed, so that no cleanup runs."""
 
 
 def chunks_of(store: Any) -> list[bytes]:
@@ -629,7 +629,7 @@ def large(tmp_path: Path, noise: Any, write: Any) -> Path:
 async def interrupted(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch, *, sealed: bool = False
 ) -> ObjectStore:
-    """A store whose put of `large` was killed in the middle, as the next process opens it."""
+    """Kill a put of `large` halfway, and return the reopened store."""
     store: ObjectStore = await stores.open()
     added = 0
     real = ChunkStore.add
@@ -643,7 +643,7 @@ async def interrupted(
 
     with monkeypatch.context() as patch:
         patch.setattr(ChunkStore, "add", add)
-        # A process that is killed neither releases chunks nor drops journals.
+        # A killed process neither releases chunks nor deletes journals.
         patch.setattr(ChunkStore, "release", lambda self, chunk: None)
         patch.setattr(store_module.Unfinished, "end", lambda self, journal, goes_on: None)
         with pytest.raises(Killed):
@@ -770,7 +770,7 @@ async def test_a_put_that_was_cancelled_goes_on(stores: Any, large: Path, noise:
 
 
 class Time:
-    """A clock that moves when somebody sleeps; `end_s` ends the scrubbing."""
+    """A clock that advances on `sleep` and cancels the scrubber at `end_s`."""
 
     def __init__(self) -> None:
         self.now_s = 0.0

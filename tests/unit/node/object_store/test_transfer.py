@@ -1,6 +1,6 @@
-"""Objects travel: verified, from several holders, going on where it stopped, once for all who want the same.
+"""Object transfer is verified, resumable, spread over several holders and shared between callers.
 
-Who serves has no patience with peers that break the protocol.
+The serving side disconnects peers that violate the protocol.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ async def here(stores: Any) -> Any:
 
 @pytest.fixture
 async def large(tmp_path: Path, noise: Any, write: Any) -> Path:
-    """A folder of 12 MB."""
+    """Return a directory with 12 MB of files."""
     for number in range(4):
         write(tmp_path / f"large/{number}", noise(3_000_000, number))
     return tmp_path / "large"
@@ -238,7 +238,7 @@ async def test_a_fetch_goes_on_after_a_failure_and_a_restart(
     monkeypatch.setattr(ObjectStore, "add_chunk", slowly)
     with pytest.raises(FetchFailed):
         await fetch_object(stored.object, [A], net.open_stream, here)
-    assert sorted(begun) == sorted(done)  # Whatever arrived is on the disk when the fetch has failed.
+    assert sorted(begun) == sorted(done)  # Every chunk that arrived is on disk by the time the fetch fails.
     kept = here.total_bytes()
     assert kept > 4_000_000
     assert not here.has(stored.object)
@@ -382,7 +382,7 @@ async def test_an_object_that_breaks_the_rules_is_refused_and_forgotten(
     chunks = []
     for data in (b"x", msgspec.msgpack.encode(["folder", 1, [["../evil", 1, False]], [[digest(b"x"), 1]]])):
         chunks.append(digest(data))
-        await put_bytes(store, data)  # Its single chunk is the forged manifest.
+        await put_bytes(store, data)  # The object's only chunk is the forged manifest.
     with pytest.raises(BadManifest):
         await fetch_object(chunks[1], [A], net.open_stream, here)
     assert here.list_objects() == []

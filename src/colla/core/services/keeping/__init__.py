@@ -1,12 +1,15 @@
-"""Services that keep what people write: who may write, and who keeps it (docs/explanation/the-pen.md).
+"""Volume coordination: which node may write a service's volume, and which nodes store it.
 
-    rules       when seats are enough, what they refuse, what is confirmed: one small function each
-    branches    which state descends from which, and which of two stays
-    seating     which computers should have the seats
-    seat        this computer's seat: what it promises, and whom it follows
-    pen_claim   how a computer gets the pen
-    pen_holder  what its holder does: beats, the door, changing the seats
-    inquiry     what any computer can find out: for masters, gateways and people
+See docs/explanation/primary-election.md.
 
-`keeper` composes them, and ties the pen to the program. `messages` are all that is said, `requests` all that is asked.
+- `quorum`: the quorum, lease and fencing rules, as small pure functions.
+- `branches`: comparing diverged histories, and choosing the one that survives.
+- `placement`: choosing the nodes that store and vote on a volume.
+- `voter`: the local volume replica, its promises, and replication from the primary.
+- `election`: how a node becomes primary.
+- `primary`: lease renewal, the output gate, and reconfiguration.
+- `status`: status queries for masters, gateways and users.
+
+`controller` composes these and ties the primary lease to the running program. `messages` defines the wire
+messages, and `requests` the API requests.
 """

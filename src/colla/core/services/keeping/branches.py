@@ -1,6 +1,7 @@
-"""States that have parted: which descends from which, which of two stays, and what is kept of the other. Pure.
+"""Pure functions that compare diverged volume histories and decide which one survives.
 
-A state is known by its `Line`. Two lines are the same up to a ballot of which they may have more or less, and share nothing after it.
+A state is described by its `Lineage`. Two lineages are identical up to some ballot, of which they may have
+different numbers of segments, and share nothing after it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from colla.model.ids import NodeId
 
 
 class Loss(msgspec.Struct, frozen=True):
-    """Why a state is put aside. Only if it `matters` is a person told, and it stays until one drops it."""
+    """The reason why a volume state is saved as a branch.
+
+    If `needs_attention` is true, users are notified and the branch is kept until a user deletes it.
+    """
 
     why: str
     answers: int
@@ -23,14 +27,18 @@ class Loss(msgspec.Struct, frozen=True):
 
 
 def beyond(line: Line, other: Line) -> list[Reign]:
-    """The reigns in which `line` has writes that `other` lacks, with the answers that followed those."""
+    """Return the ballot ranges in which `lineage` has writes that `other` lacks, newest first.
+
+    In each returned range, `answers` counts only the responses that acknowledged those writes.
+    """
     theirs = {reign.ballot: reign for reign in other}
     found = []
     for place in reversed(range(len(line))):
         reign, shared = line[place], theirs.get(line[place].ballot)
         since = shared.number if shared else line[place - 1].number if place else 0
         if reign.number > since:
-            # Counts come by beats, later or earlier than the segments: the numbers say what they can be at most.
+            # Response counts travel in lease renewals, out of step with the segments, so cap them by the
+            # segment numbers.
             answered = max(0, min(reign.answered, reign.number) - since)
             answers = max(1, reign.answers - (shared.answers if shared else 0))
             found.append(replace(reign, answers=min(answers, answered)))
@@ -40,7 +48,11 @@ def beyond(line: Line, other: Line) -> list[Reign]:
 
 
 def outweighs(line: Line, other: Line) -> bool:
-    """Whether `line` should stay rather than `other`: by a person's word, by descent, by answers, by the first seat."""
+    """Return whether the state `lineage` should survive rather than `other`.
+
+    The criteria, in order, are: a later forced failover, being a descendant, more acknowledged writes, and
+    support from the tie-breaker node.
+    """
     if not line or not other:
         return bool(line)
     if line[-1].ballot.epoch != other[-1].ballot.epoch:
@@ -56,8 +68,10 @@ def outweighs(line: Line, other: Line) -> bool:
 
 
 def was_passed_over(line: Line, newer: Line) -> bool:
-    """Whether `line` should stay although writes are `consistent` and another state is newer. That lacks confirmed writes only
-    if it was granted by an old disk of which nobody there could know.
+    """Return whether `lineage` should survive a `newer` state although the volume is `consistent`.
+
+    A newer state can lack confirmed writes only if a voter with an undetectably restored old disk helped to
+    elect its primary.
     """
     return _weight(beyond(line, newer))[0] > 0 and outweighs(line, newer)
 
@@ -67,19 +81,21 @@ def _weight(reigns: list[Reign]) -> tuple[int, int]:
 
 
 def _with_first(line: Line, other: Line) -> int:
-    """1 if it parted with the first seat, -1 if without, 0 if it only went on."""
+    """Return 1 if the lineage diverged with the tie-breaker's vote, -1 if without, and 0 if it only
+    continued.
+    """
     theirs = [reign.ballot for reign in other]
     parted = next((one for one in line if one.ballot > theirs[0] and one.ballot not in theirs), None)
     return 0 if parted is None else 1 if parted.with_first else -1
 
 
 def _is_forgotten(line: Line, other: Line) -> bool:
-    """Whether it ended before the oldest ancestor that `other` still names."""
+    """Return whether `lineage` ended before the oldest ancestor that `other` still lists."""
     return len(other) == REIGNS_MAX and line[-1].ballot < other[0].ballot
 
 
 def weightiest(promises: Mapping[NodeId, Standing], me: NodeId) -> NodeId:
-    """Whose state stays where writes are `available`."""
+    """Return the node whose state survives under `available` consistency. Ties go to `me`."""
     best = me
     for node in sorted(promises):
         if outweighs(promises[node].line, promises[best].line):
@@ -88,7 +104,7 @@ def weightiest(promises: Mapping[NodeId, Standing], me: NodeId) -> NodeId:
 
 
 def loss(line: Line, truth: Line) -> Loss | None:
-    """What is lost when `line` gives way; None for an ancestor."""
+    """Return what is lost if the state `lineage` is overwritten by `winner`, or None if it is an ancestor."""
     lost = beyond(line, truth)
     if not lost:
         return None
@@ -99,6 +115,7 @@ def loss(line: Line, truth: Line) -> Loss | None:
         return Loss("it is too old to tell whether the others have all of it", 0, not consistent)
     related = any(one.ballot == other.ballot for one in line for other in truth)
     if consistent and related and not answers and all(one.consistent for one in truth):
-        # Only if an old disk has voted can somebody have been told; but here nobody knows whether one has.
+        # A client can have seen these writes only if a restored old disk voted, which cannot be detected
+        # here.
         return Loss("its last writes were not confirmed when another computer went on", 0, False)
     return Loss("it was written apart from the computers that went on", answers, bool(answers) or not related)

@@ -1,7 +1,7 @@
-"""What any computer can find out about a service's data by asking those who are here, and how it is said to people.
+"""Collects the status of a volume from the online nodes, and explains it to users.
 
-Nobody asks while all is well: only a master that has to place the program, a gateway that finds none, and people. Nothing that is
-learned here grants anything.
+No queries are sent while a volume is healthy. Only a master that must place the program, a gateway that finds
+no replica, and users trigger them. The results are informational and grant no right to write.
 """
 
 from __future__ import annotations
@@ -29,12 +29,15 @@ NAMED_MAX = 3
 
 
 def entitled(setting: Setting, service: ServiceId) -> list[NodeId]:
-    """Who is here and has a say about these data."""
+    """Return the online nodes that are allowed to store or vote on the service's volume."""
     return [node for node in setting.presence.present() if rules.counts(setting, service, node)]
 
 
 def is_going(setting: Setting, node: NodeId) -> bool:
-    """Whether it has said that it drains or leaves. It may be asleep by now: unless it is needed, nobody waits for it."""
+    """Return whether the node has announced that it is draining or leaving.
+
+    Such a node may already be asleep, so others wait for it only if a quorum needs it.
+    """
     entry = setting.presence.entry(node)
     return entry is not None and entry.announcement.contribution.draining
 
@@ -49,7 +52,10 @@ def _for_a_person(service: Service) -> str:
 
 
 def cut_off_text(setting: Setting, service: Service, missing: Iterable[NodeId]) -> str:
-    """Nobody can tell dead computers from a cut line, so both are said."""
+    """Return the message for a lost quorum, naming the `missing` nodes.
+
+    A crashed node cannot be told from a network partition, so the message covers both cases.
+    """
     return (
         f"too few of the computers that keep its data are here (missing: {_names(setting, missing)}). "
         f"If this side is cut off, the others go on; if they are gone for good, {_for_a_person(service)}"
@@ -59,7 +65,12 @@ def cut_off_text(setting: Setting, service: Service, missing: Iterable[NodeId]) 
 def lacking_text(
     setting: Setting, service: Service, standings: Mapping[NodeId, Standing], *, gathers: bool = True
 ) -> str:
-    """Why those who are here cannot grant the pen, even if all of them answer; empty if they can."""
+    """Return why the online nodes cannot elect a primary even if all respond, or "" if they can.
+
+    Args:
+        wait_for_newer: With `available` consistency, whether to wait for offline nodes that may have newer
+            data.
+    """
     here = entitled(setting, service.id)
     charter = rules.newest_charter(standings.values(), service.origin.epoch)
     if charter is None:
@@ -97,13 +108,16 @@ def lacking_text(
 
 
 class InquiryDue(Timer, frozen=True):
-    """Those who have not answered by now are not waited for."""
+    """A timer that ends a round of status queries without waiting for the remaining responses."""
 
     nonce: int
 
 
 class Round(msgspec.Struct):
-    """One question to all. `request`: the person's that waits for it."""
+    """One round of status queries to all eligible nodes.
+
+    `request` is the id of the waiting API request, if any.
+    """
 
     service: ServiceId
     asked: list[NodeId]
@@ -112,7 +126,10 @@ class Round(msgspec.Struct):
 
 
 class Inquiry:
-    """Implements `supervision.SeatsView`."""
+    """Queries volume replicas for their status and caches the results.
+
+    Implements `supervision.VolumeView`.
+    """
 
     def __init__(self, setting: Setting) -> None:
         self._setting = setting
@@ -120,10 +137,14 @@ class Inquiry:
         self._rounds: dict[int, Round] = {}
         self._told: dict[ServiceId, tuple[float, dict[NodeId, DataAnswer]]] = {}
 
-    # What masters and gateways read. Each has the seats asked if what is known is old, and `SeatsTold` follows.
+    # Queries for masters and gateways. Each refreshes a stale cache, which later emits
+    # `VolumeStatusReceived`.
 
     def warmest(self, service: Service, now: Instant) -> list[NodeId] | None:
-        """Where the program could start without copying, the best first; None until the seats have told."""
+        """Return the nodes on which the program could start without copying its volume, best first.
+
+        Returns None until the volume replicas have reported their status.
+        """
         answers = self._answers(service.id, now)
         if answers is None:
             return None
@@ -141,7 +162,10 @@ class Inquiry:
         )
 
     def trouble(self, service: Service, now: Instant, *, ask: bool) -> str:
-        """Why nobody can write, as far as is known; else empty."""
+        """Return why the volume is not writable, or "" if it is writable or its status is unknown.
+
+        If `ask` is true, a stale status is refreshed in the background.
+        """
         answers = self._answers(service.id, now, ask=ask)
         return "" if answers is None else self._status(service.id, answers).trouble
 
@@ -156,11 +180,15 @@ class Inquiry:
             return None
         return {node: one for node, one in answers.items() if self._setting.presence.is_present(node)}
 
-    # Asking.
+    # Querying.
 
     @hears(DescribeData)
     def describe(self, request_id: int, request: DescribeData, now: Instant) -> None:
-        """Raises `CollaError`: `not_a_member`, `not_found`."""
+        """Query all eligible nodes, and respond with the volume's status when the round ends.
+
+        Raises:
+            CollaError: `not_a_member` or `not_found`.
+        """
         self._setting.member()
         catalogue = self._setting.catalogue
         if catalogue.service(request.service) is None and not catalogue.eliminated(request.service):
@@ -203,7 +231,7 @@ class Inquiry:
             self._setting.outbox.put(Answer(ended.request, status, unbarriered=True))
         return [SeatsTold()]
 
-    # For people.
+    # Status for users.
 
     def _status(self, service_id: ServiceId, answers: dict[NodeId, DataAnswer]) -> DataStatus:
         service = self._setting.catalogue.service(service_id)
@@ -257,7 +285,7 @@ class Inquiry:
 
 
 def _holders(answers: Mapping[NodeId, DataAnswer]) -> list[NodeId]:
-    """Who says that it holds the pen, the highest ballot first."""
+    """Return the nodes that claim to be primary, highest ballot first."""
     held = [(one.confirmed, node) for node, one in answers.items() if one.confirmed is not None]
     return [node for _, node in sorted(held, reverse=True)]
 

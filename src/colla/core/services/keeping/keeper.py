@@ -1,11 +1,13 @@
-"""Ties the pen to the program: who wants it, who gives it up, and what becomes of data that nobody wants any more.
+"""Ties the primary lease to the running program, and deletes volume data that are no longer needed.
 
-A computer asks for the pen when a master has placed the program on it; and, without a program, when it is the first seat of new data or
-has heard no holder for long, so that the seats of a service that does not run are looked after too. A holder without a program gives
-way to whoever has one. One that is leaving does so too: it stops its own, waits until the last cut is confirmed, and lays the pen down.
+A node runs for primary when a master has placed the program on it. It also runs without a program if it must
+bootstrap a new volume or has seen no primary for a long time, so that the volumes of stopped services are
+repaired too. A primary without a program hands over to a node that has one. A primary that is leaving also
+hands over: it stops its program, waits until the last segment is confirmed, and steps down.
 
-Invariants: a program is launched only while this computer holds the pen and its door is open; the door is closed before this computer's
-seat promises another; no program runs when the pen is taken up on a state that somebody else wrote.
+Invariants: a program is launched only while this node is primary and its output gate is open. The gate is
+closed before the local voter promises to another node. No program is running when this node becomes primary
+on a state that another node wrote.
 """
 
 from __future__ import annotations
@@ -67,20 +69,20 @@ NO_PEN_HERE = Refusal(
     "no_primary", "This computer does not hold the pen of that service.", "Try again in a few seconds."
 )
 FETCHES_MAX = 3
-"""After so many that failed, another computer may try."""
+"""After this many failed state transfers, a candidate lets another node try."""
 LAUNCHED = (ProgramPhase.RUNS, ProgramPhase.ENDS)
 PenMessage = PenAsk | PenPromise | PenBeat | PenEcho | PenRefusal | PenLaid
 
 
 class PenDue(Timer, frozen=True):
-    """Look at a service's pen; stale when `epoch` is not the newest."""
+    """A timer for reconciling one volume. It is stale unless `epoch` is the latest."""
 
     service: ServiceId
     epoch: int
 
 
 class ProgramsHere(Protocol):
-    """What this needs of the executor."""
+    """The operations on local programs that volume controllers need from the executor."""
 
     def program(self, service: ServiceId) -> ProgramPhase: ...
     def end_program(self, service: ServiceId, why: str, now: Instant) -> None: ...
@@ -90,7 +92,10 @@ class ProgramsHere(Protocol):
 
 
 class Keeper:
-    """This computer and the data of one service. Whatever happens is noted, and `advance` does what is due."""
+    """Manages this node's role for one service's volume: voter, candidate or primary.
+
+    Event handlers only record changes, and `advance` then performs whatever is due.
+    """
 
     def __init__(
         self, room: Keeping, setting: Setting, service: ServiceId, cell: PenCell, now: Instant
@@ -107,33 +112,41 @@ class Keeper:
         self.alarm = Alarm(setting.outbox, partial(PenDue, service))
         self._quiet_s = self._prepare_s = now.boot_s
         self._ending_s = NEVER
-        """Until then a program that has lost the pen may log its last writes, for a branch."""
+        """The boot clock time until which a program that lost the primary lease may log its last writes for a
+        branch.
+        """
         self._owed: tuple[NodeId, PenAsk] | None = None
         self._heir_s = NEVER
         self._successor: NodeId | None = None
         """The node that was waiting to take over when this node last stepped down."""
         self._idle_s = self._tidy_s = inf
-        """Since when the holder is to give way and has no program; and since when nothing is left to do."""
+        """During a handover, the boot clock times since when the primary has had no program, and nothing left
+        to replicate.
+        """
         self.rests = ("", NEVER)
-        """Why it did not get the pen, and until when others should try."""
+        """Why this node should not host the program, and the boot clock time until which other nodes should
+        try instead.
+        """
         self.held_until_s = NEVER
         self.holds: list[int] = []
-        """The requests that wait for the program to end."""
+        """The ids of the `SuspendProgram` requests that wait for the program to exit."""
 
     def wanted(self) -> Service | None:
-        """The service, while it keeps data in which this computer may have a part."""
+        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
         return self._room.wanted(self.service)
 
     def standing(self, now: Instant) -> Standing:
+        """Return the local voter's status, marked as bound to this node while this node is writing."""
         standing = self.seat.standing(self._room.awake_s, now)
         return replace(standing, bound_to=self._setting.me) if self._writes(now) else standing
 
     def _writes(self, now: Instant) -> bool:
         return self.writing is not None or now.boot_s < self._ending_s
 
-    # What others say.
+    # Messages from other nodes.
 
     def hear(self, peer: NodeId, message: PenMessage, now: Instant) -> None:
+        """Handle an election or lease message from a peer, then advance."""
         match message:
             case PenAsk():
                 self._asked(peer, message, now)
@@ -189,13 +202,14 @@ class Keeper:
         if refusal.outdone:
             self.lose(OUTDONE, now)
         else:
-            # Somebody only tried. The program waits behind its closed door while a higher ballot is asked for.
+            # The higher ballot never won. The program waits behind its closed gate while this node runs for a
+            # still higher one.
             self._lay(ASKS, now, lost=False)
 
-    # Giving the pen up.
+    # Stepping down.
 
     def lose(self, why: str, now: Instant) -> None:
-        """Close the door for good, and stop the program."""
+        """Step down, discard the responses that wait at the output gate, and stop the program."""
         launched = self._programs.program(self.service) in LAUNCHED
         if launched and self.writing is not None and not self.writing.charter.consistent:
             self._ending_s = now.boot_s + self._config.give_up_s
@@ -226,7 +240,9 @@ class Keeper:
         return idle or self._setting.own.contribution.draining
 
     def _give_way(self, writing: Writing, now: Instant) -> None:
-        """Stop, last cut, seats, and only then the pen."""
+        """Advance a planned handover: stop the program, replicate the last writes, reconfigure, then step
+        down.
+        """
         config, program = self._config, self._programs.program(self.service)
         if now.boot_s - self._heir_s > config.lease_s or not self._would_give_way(now):
             writing.heir = None
@@ -253,7 +269,7 @@ class Keeper:
 
     @property
     def is_needed(self) -> bool:
-        """Whether something is still to be handed over by a computer that leaves."""
+        """Whether this node is still the volume's primary, or a voter that the primary could replace."""
         charter, me = self.seat.cell.charter, self._setting.me
         if self.writing is not None:
             return True
@@ -264,9 +280,10 @@ class Keeper:
             return self._successor is not None and self._setting.presence.is_present(self._successor)
         return not self.seat.is_laid and self._setting.presence.is_present(charter.ballot.node)
 
-    # What is due.
+    # Reconciliation.
 
     def advance(self, now: Instant) -> None:
+        """Perform whatever is due for this volume, and schedule the next check."""
         if self._room.keepers.get(self.service) is not self:
             return
         seat, service = self.seat, self.wanted()
@@ -358,7 +375,8 @@ class Keeper:
             program not in LAUNCHED or (runs and asking.continues(asking.grant))
         ):
             if not asking.continues(asking.grant):
-                # Answers of a program that has ended may still wait, for numbers that will mean other writes now.
+                # Responses of an exited program may still be waiting for segment numbers that will now mean
+                # other writes.
                 self._set_door(replace(self.door, lost=True))
             asking.take(asking.grant, now)
         elif asking.grant is not None:
@@ -378,7 +396,10 @@ class Keeper:
         self._programs.await_pen(self.service, asking.why, now)
 
     def _makes_room(self, service: Service, charter: Charter, size_bytes: int, now: Instant) -> bool:
-        """Whether the program has to go, since its data do not fit what the owner gives. Not while nobody else can take the vote."""
+        """Stop the program and return True if its volume exceeds what the owner contributes.
+
+        The program is not stopped while this node is still a voter because no other node can replace it.
+        """
         gives = self._setting.own.contribution
         if (
             self._setting.me in charter.seating.voters
@@ -422,7 +443,10 @@ class Keeper:
         self._give_way(writing, now)
 
     def _unwanted(self, now: Instant) -> None:
-        """The service is eliminated, keeps nothing any more or is not this computer's to keep; or nothing can be written here."""
+        """Stop serving the volume, and start its retention period unless the cause is a full disk.
+
+        This applies if the service was removed, has no volume anymore, or may not be stored on this node.
+        """
         setting, seat = self._setting, self.seat
         why = (
             "this computer's disk is full" if setting.own.disk_full else "its data are not kept here any more"
@@ -440,10 +464,12 @@ class Keeper:
 
     @property
     def deleted_ms(self) -> int:
-        """When the seat's data go (Unix time); 0 while they are wanted."""
+        """When the local volume replica will be deleted (Unix time in milliseconds), or 0 while it is
+        needed.
+        """
         cell, config = self.seat.cell, self._config
         if self._setting.catalogue.eliminated(self.service):
-            return cell.binned_ms  # Its days in the bin lie before its tombstone.
+            return cell.binned_ms  # A removed service has already spent its time in the trash.
         if cell.binned_ms:
             return cell.binned_ms + int(1000 * config.bin_s)
         return cell.dismissed_ms + int(1000 * config.dismissed_s) if cell.dismissed_ms else 0
@@ -461,23 +487,25 @@ class Keeper:
         binned = bool(seat.cell.binned_ms)
         listed = seat.cell.charter is not None and self._setting.me in seat.cell.charter.keeping
         if listed and not binned and now.boot_s - seat.heard_s > self._config.lease_s:
-            return  # Nobody has come in its stead: it may be the last copy.
+            return  # No replacement is known, so this may be the last copy.
 
         def dropped(why: str, now: Instant) -> None:
             seat.failed(why, now)
             if not why and binned and self.wanted() is None:
                 self._room.forget(self.service)
             elif not why:
-                # Promise and charter stay: they tell whoever has an old list that it is old.
+                # Keep the promise and the configuration, so that nodes with an older configuration learn that
+                # it is stale.
                 seat.store(replace(seat.cell, dismissed_ms=0), now)
 
         seat.do(partial(DropSeat, branches=binned), dropped)
 
 
 class Keeping:
-    """The room: a `Keeper` for each service in whose data this computer has a part. Implements `replicas.PensHere`.
+    """Owns a `VolumeController` for each volume that involves this node. Implements `replicas.LocalVolumes`.
 
-    `objects_bytes` tells what objects take of the disk that the owner gives; `give_keys` gives a seat those of the secrets.
+    `objects_bytes` returns how much of the contributed disk space objects use. `send_keys` sends the keys of
+    a service's secrets to a standby.
     """
 
     def __init__(
@@ -496,7 +524,10 @@ class Keeping:
         self._farewells: list[int] = []
 
     def start(self, now: Instant) -> None:
-        """The node starts. A seat whose cell cannot be read is one that has lost its disk."""
+        """Restore the controllers from disk.
+
+        A voter whose stored state is unreadable counts as having lost its disk.
+        """
         self.awake_s = now.boot_s
         for name in sorted(name for name in self._setting.durable.cells if name.startswith(CELL_PREFIX)):
             try:
@@ -513,16 +544,19 @@ class Keeping:
             self.keepers[service] = Keeper(self, self._setting, service, PenCell(), now)
         return self.keepers[service]
 
-    # What keepers, the executor and the node read.
+    # Queries for the controllers, the executor and the core.
 
     def wanted(self, service: ServiceId) -> Service | None:
+        """Return the service if it has a volume that this node may store or vote on, and otherwise None."""
         setting, known = self._setting, self._setting.catalogue.service(service)
         if known is None or known.specification.keeps is None or setting.own.disk_full:
             return None
         return known if rules.counts(setting, service, setting.me) else None
 
     def seated(self) -> list[ServiceId]:
-        """The services whose data this computer keeps, so that it may have to run them at any moment."""
+        """Return the services whose volumes this node stores, and which it may therefore have to run at any
+        time.
+        """
         charters = {
             service: keeper.seat.cell.charter for service, keeper in self.keepers.items() if keeper.wanted()
         }
@@ -533,11 +567,13 @@ class Keeping:
         ]
 
     def disk_bytes(self) -> int:
-        """What the seats take of the disk that the owner gives."""
+        """Return the disk space, in bytes, that all local volume replicas use."""
         return sum(keeper.seat.contents.disk_bytes for keeper in self.keepers.values())
 
     def unwilling(self, service: Service, size_bytes: int) -> str:
-        """Why this computer would rather not keep so many bytes for the service; empty if it would."""
+        """Return why this node does not want to store `size_bytes` for the service's volume, or "" if it
+        does.
+        """
         setting, gives = self._setting, self._setting.own.contribution
         if self._setting.own.leaving:
             return LEAVES
@@ -559,7 +595,7 @@ class Keeping:
         return ""
 
     def refuses(self, service: ServiceId, now: Instant) -> str:
-        """Why the program should not be placed here now; empty if it may."""
+        """Return why the service's program should not be placed on this node now, or "" if it may be."""
         keeper = self.keepers.get(service)
         if self._setting.own.leaving or keeper is None:
             return LEAVES if self._setting.own.leaving else ""
@@ -567,11 +603,14 @@ class Keeping:
         return keeper.seat.trouble(now) or (why if now.boot_s < until_s else "")
 
     def program_changed(self, service: ServiceId, now: Instant) -> None:
-        """It is looked at in a step of its own: the executor is in the middle of one."""
+        """Schedule the volume's reconciliation for a separate step, because the executor is still in this
+        one.
+        """
         if service in self.keepers or self.programs.program(service) is not ProgramPhase.NONE:
             self._keeper(service, now).alarm.set(now.boot_s, now)
 
     def advanced(self) -> None:
+        """Respond to the waiting handover requests once no volume needs this node anymore."""
         if self._farewells and not (
             self._setting.own.leaving and any(keeper.is_needed for keeper in self.keepers.values())
         ):
@@ -580,6 +619,7 @@ class Keeping:
             self._farewells = []
 
     def forget(self, service: ServiceId) -> None:
+        """Drop the volume's controller and its stored voter state."""
         del self.keepers[service]
         self._setting.outbox.persist(DropCell(CELL_PREFIX + service.hex()))
 
@@ -587,6 +627,7 @@ class Keeping:
 
     @hears(PenAsk, PenPromise, PenBeat, PenEcho, PenRefusal, PenLaid)
     def from_seat(self, peer: NodeId, message: PenMessage, now: Instant) -> None:
+        """Validate an election or lease message, and pass it to the volume's controller."""
         service = self.wanted(message.service)
         if (
             service is None
@@ -602,6 +643,9 @@ class Keeping:
 
     @hears(DataQuery)
     def queried(self, peer: NodeId, query: DataQuery, now: Instant) -> None:
+        """Respond with the local voter's status and, on the primary, the confirmed position and replication
+        lag.
+        """
         keeper, answer = self.keepers.get(query.service), DataAnswer(query.service, query.nonce)
         if keeper is not None:
             standing = replace(keeper.standing(now), line=())
@@ -617,7 +661,7 @@ class Keeping:
                 writing.meet(rival, now)
         self._setting.outbox.send(peer, answer, unbarriered=True)
 
-    # What the disk and the door tell.
+    # Events from storage and the output gate.
 
     @hears(SegmentKept)
     def segment_kept(self, service: ServiceId, seat: NodeId, position: Position, now: Instant) -> None:
@@ -634,6 +678,10 @@ class Keeping:
 
     @hears(SeatBroke)
     def seat_broke(self, service: ServiceId, why: str, damaged: bool, now: Instant) -> None:
+        """Fence the failed local volume replica and step down.
+
+        If it is corrupted, record what it had lost.
+        """
         keeper = self.keepers.get(service)
         if keeper is None:
             return
@@ -663,7 +711,11 @@ class Keeping:
 
     @hears(HoldProgram)
     def hold_program(self, request_id: int, request: HoldProgram, now: Instant) -> None:
-        """Raises `CollaError("no_primary")`."""
+        """Stop the program for the requested time while this node stays primary.
+
+        Raises:
+            CollaError: `no_primary` if this node is not the primary.
+        """
         keeper = self.keepers.get(request.service)
         if keeper is None or keeper.writing is None:
             raise CollaError(NO_PEN_HERE.code, NO_PEN_HERE.message, NO_PEN_HERE.hint)
@@ -677,12 +729,13 @@ class Keeping:
 
     @hears(HandOverData)
     def hand_over(self, request_id: int, request: HandOverData, now: Instant) -> list[Conclusion]:
+        """Mark this node as leaving, or cancel that, and respond when its volumes have been handed over."""
         self._setting.own.leaving = request.leaving
         self._farewells.append(request_id)
         self.advanced()
         return [ContributionChanged()]
 
-    # What changes around it.
+    # Changes in the node's state.
 
     @hears(CatalogueChanged)
     def catalogue_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
@@ -693,6 +746,7 @@ class Keeping:
 
     @hears(ContributionChanged, MembershipChanged)
     def look(self, now: Instant) -> None:
+        """Advance all volume controllers, and make each primary review its placement."""
         for keeper in list(self.keepers.values()):
             if keeper.writing is not None:
                 keeper.writing.stirred = True
@@ -717,7 +771,7 @@ class Keeping:
 
 
 def _is_sound(peer: NodeId, message: PenMessage, service: Service) -> bool:
-    """Whether the ballot that it speaks for is its sender's, and of the epoch that the owner's record has."""
+    """Return whether the message's ballot belongs to its sender and to the volume's current epoch."""
     if isinstance(message, PenBeat):
         ballot = message.reign.ballot
         if message.charter is not None and message.charter.ballot != ballot:

@@ -1,4 +1,7 @@
-"""What seats and the pen's holder say to each other, and the values in it. Part of the wire and storage format."""
+"""The messages between a volume's primary and its voters, and the values that they carry.
+
+These types are part of the wire and storage format.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from colla.model.keeping import (
 from colla.model.service import SEATS_MAX
 
 COPIES_MAX = 16
-"""Seats without a vote, most of them absent: those that went first are forgotten first."""
+"""The most non-voters in a configuration. Most are offline, and those that left first are dropped first."""
 REIGNS_MAX = 64
-"""Ancestors that a state names."""
+"""The most ballot ranges in a lineage."""
 LISTED_MAX = 2 * (SEATS_MAX + 1) + COPIES_MAX
 
 _Node = Annotated[NodeId, KEY]
@@ -33,7 +36,10 @@ _CountOrNone = Annotated[int, Meta(ge=-1, le=COUNT_MAX)]
 
 
 class Seating(msgspec.Struct, frozen=True, array_like=True):
-    """Who votes, the first seat first, and by which rule. A witness has no data."""
+    """The nodes that vote on a volume, and the consistency mode that they use.
+
+    The first of `voters` is the tie-breaker. The `witness` votes but stores no data.
+    """
 
     voters: Annotated[tuple[_Node, ...], Meta(min_length=1, max_length=SEATS_MAX)]
     writes: Writes
@@ -41,11 +47,16 @@ class Seating(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def voting(self) -> tuple[NodeId, ...]:
+        """All nodes with a vote: the voters, and the witness if there is one."""
         return self.voters if self.witness is None else (*self.voters, self.witness)
 
 
 class Charter(msgspec.Struct, frozen=True, array_like=True):
-    """The list of seats, as the holder of `ballot` gave it out. While the seats change, `before` counts too."""
+    """The versioned list of a volume's voters and non-voters, as issued by the primary of `ballot`.
+
+    During a reconfiguration, `previous` is set, and a quorum of both voter sets is required (Raft's joint
+    consensus).
+    """
 
     ballot: PenBallot
     revision: Count
@@ -55,34 +66,40 @@ class Charter(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def place(self) -> Position:
-        """Of two charters, that with the higher one is the newer."""
+        """The (ballot, revision) pair that orders configurations. The higher one is newer."""
         return Position(self.ballot, self.revision)
 
     @property
     def seatings(self) -> tuple[Seating, ...]:
+        """The current voter set, followed by the previous one during a reconfiguration."""
         return (self.seating,) if self.before is None else (self.seating, self.before)
 
     @property
     def consistent(self) -> bool:
+        """Whether any of the voter sets uses `consistent` mode."""
         return any(one.writes == "consistent" for one in self.seatings)
 
     @property
     def voting(self) -> tuple[NodeId, ...]:
+        """The voters and witnesses of all voter sets."""
         return tuple(dict.fromkeys(node for one in self.seatings for node in one.voting))
 
     @property
     def keeping(self) -> tuple[NodeId, ...]:
-        """All who are to have the data."""
+        """All nodes that should store the data: voters and non-voters, but not the witness."""
         return tuple(dict.fromkeys((*(node for one in self.seatings for node in one.voters), *self.copies)))
 
     @property
     def listed(self) -> tuple[NodeId, ...]:
+        """All nodes in the configuration: voters, non-voters and witnesses."""
         return tuple(dict.fromkeys((*self.keeping, *self.voting)))
 
 
 class Reign(msgspec.Struct, frozen=True, array_like=True):
-    """What a state has of one ballot: all up to `number`. So many `answers` followed writes, the last one that of `answered`.
-    `with_first`: the first seat was among those who granted it.
+    """The part of a volume's history that was written under one ballot: all segments up to `number`.
+
+    `answers` counts the responses that acknowledged writes to clients, and `answered` is the segment that the
+    last one acknowledged. `with_tie_breaker` is true if the tie-breaker node voted for this ballot.
     """
 
     ballot: PenBallot
@@ -94,11 +111,14 @@ class Reign(msgspec.Struct, frozen=True, array_like=True):
 
 
 Line = Annotated[tuple[Reign, ...], Meta(max_length=REIGNS_MAX)]
-"""A state's ancestors, the oldest first, and itself."""
+"""The history of a volume state: the ballot ranges of its ancestors, oldest first, and then its own."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """The most that was heard of a seat: the place of the charter that it accepted, and the position that it kept."""
+    """The highest configuration version (`accepted`) and position (`stored`) that a voter was known to have.
+
+    A voter that later reports less has been restored from an old disk.
+    """
 
     node: _Node
     accepted: Position = NOWHERE
@@ -106,8 +126,10 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """How one computer's seat stands. `bound_to`: it promises nobody else now. `current`: it has heard a holder since it
-    started or slept, or waited long enough for one.
+    """The state that a node reports about its volume replica during elections and status queries.
+
+    `bound_to` is the only node to which it would promise now, if it is bound. `is_current` is true if it has
+    had contact with a primary since it started or woke, or has waited long enough for one.
     """
 
     promised: PenBallot = NO_PEN
@@ -120,7 +142,10 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PenAsk(Message, frozen=True, tag="pen?"):
-    """Promise me this ballot; without one: would you? `urgent`: a program waits, so a holder without one should give way."""
+    """A candidate's request for a promise to `ballot` (Paxos phase 1), or a pre-vote if `ballot` is None.
+
+    `urgent` means that a program is waiting, so a primary without a program should hand over.
+    """
 
     service: ServiceId
     attempt: Count
@@ -129,7 +154,10 @@ class PenAsk(Message, frozen=True, tag="pen?"):
 
 
 class PenPromise(Message, frozen=True, tag="pen!"):
-    """The answer. `given`: the promise is on the disk, and the seat is fenced at what `standing` says."""
+    """The response to `Prepare`.
+
+    If `granted` is true, the promise is durable and the volume replica is fenced at the position in `status`.
+    """
 
     service: ServiceId
     attempt: Count
@@ -138,8 +166,11 @@ class PenPromise(Message, frozen=True, tag="pen!"):
 
 
 class PenBeat(Message, frozen=True, tag="pen*"):
-    """I hold the pen. `heard`: revision and number (-1: none) of each who votes in the charter of that `revision`, in its order.
-    `charter` and `ancestors` come along until the seat has echoed that revision.
+    """The primary's periodic heartbeat, which renews its lease when a quorum acknowledges it.
+
+    `voter_progress` holds a (configuration revision, segment number) pair for each voting node, in the order
+    of the configuration with that `revision`; -1 means none. The configuration and `ancestors` are included
+    until the receiver has acknowledged that revision.
     """
 
     service: ServiceId
@@ -151,12 +182,17 @@ class PenBeat(Message, frozen=True, tag="pen*"):
     charter: Charter | None = None
     ancestors: Line = ()
     leased: bool = False
-    """Beside a charter: whether the holder had a lease when it sent this."""
+    """Whether the primary had a valid lease when it sent this message.
+
+    Set only together with a configuration.
+    """
 
 
 class PenEcho(Message, frozen=True, tag="pen="):
-    """I heard that beat of the ballot with this `lot`, and have that `revision` on my disk (-1: none). With `trouble` the seat
-    asks to be replaced; if it is `leaving`, not even as a witness does it want to stay.
+    """The acknowledgment of the `LeaseRenew` sent at `sent_ms` under the ballot with this `nonce`.
+
+    `revision` is the configuration revision on the sender's disk, or -1 for none. A nonempty `trouble` asks
+    the primary to replace the sender. If it is `leaving`, it does not want to remain even as a witness.
     """
 
     service: ServiceId
@@ -167,11 +203,14 @@ class PenEcho(Message, frozen=True, tag="pen="):
     trouble: Sentence = ""
     leaving: bool = False
     lacks_keys: bool = False
-    """Of the service's secrets, without which it could not succeed the holder."""
+    """Whether the sender lacks keys of the service's secrets, which it would need to succeed the primary."""
 
 
 class PenRefusal(Message, frozen=True, tag="pen-"):
-    """I have promised more than your ballot. `outdone`: and not only promised; there is a state that counts more than yours."""
+    """The rejection of a lease renewal for `ballot`, because the sender has promised a higher ballot.
+
+    `superseded` is true if there is also a state that takes precedence over the primary's state.
+    """
 
     service: ServiceId
     ballot: PenBallot
@@ -179,14 +218,17 @@ class PenRefusal(Message, frozen=True, tag="pen-"):
 
 
 class PenLaid(Message, frozen=True, tag="pen."):
-    """I answer nobody under this ballot any more: its lease need not be waited for."""
+    """The primary's notice that it has stopped serving under `ballot`, so nobody must wait for its lease."""
 
     service: ServiceId
     ballot: PenBallot
 
 
 class DataQuery(Message, frozen=True, tag="dat?"):
-    """What do you know of these data? `holders`: several said that they hold the pen, and should meet."""
+    """A request for a node's status of a volume.
+
+    `primaries` is set if several nodes claimed to be primary, so that they contact each other.
+    """
 
     service: ServiceId
     nonce: Count
@@ -194,7 +236,7 @@ class DataQuery(Message, frozen=True, tag="dat?"):
 
 
 class Lag(msgspec.Struct, frozen=True, array_like=True):
-    """By how much a seat is behind the holder."""
+    """How far a volume replica is behind the primary, in segments and in milliseconds."""
 
     node: _Node
     segments: Count
@@ -202,7 +244,11 @@ class Lag(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DataAnswer(Message, frozen=True, tag="dat!"):
-    """`confirmed`, `closed` and `lags` come from the pen's holder only. `deleted_ms`: when this seat goes (Unix time)."""
+    """The response to `VolumeStatusQuery`.
+
+    Only the primary sets `confirmed`, `closed` and `lags`. `deleted_ms` is when the sender's volume replica
+    will be deleted (Unix time in milliseconds), or 0.
+    """
 
     service: ServiceId
     nonce: Count

@@ -1,9 +1,11 @@
-"""How a computer gets the pen: it looks, collects promises, and takes the newest state over.
+"""Primary election for a volume: a pre-vote, Paxos phase 1, and a transfer of the newest state.
 
-Looking changes nothing anywhere, so that a computer which cannot win disturbs no holder. Only when enough seats would promise does it
-choose a ballot. Whatever goes wrong after that, it looks again.
+As in Raft, the pre-vote changes no state, so a node that cannot win does not disrupt a healthy primary. The
+candidate chooses a ballot only when a quorum would promise. After any later failure, it starts again with a
+pre-vote.
 
-Invariant: the state is chosen among seats that are fenced at this ballot and enough by the newest charter that any answer shows.
+Invariant: the state is chosen among volume replicas that are fenced at this ballot and form a quorum of the
+newest configuration in any response.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ ASKS = "asks the computers that keep its data for the pen"
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """Enough have promised: the first charter of the ballot, and whose state it goes on from."""
+    """The result of a won election: the ballot's first configuration, and the node whose state is adopted."""
 
     charter: Charter
     source: NodeId
@@ -47,7 +49,10 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class Asking:
-    """One computer's wish for one pen. `awake_s`: when it started or woke."""
+    """This node's campaign to become the primary of one volume.
+
+    `awake_s` is the boot clock time at which the node started or last woke up.
+    """
 
     def __init__(self, setting: Setting, seat: Seat, awake_s: float, now: Instant) -> None:
         self._setting = setting
@@ -56,13 +61,18 @@ class Asking:
         self._awake_s = awake_s
         self.began_s = now.boot_s
         self.why = ASKS
-        """What it waits for."""
+        """What the election is waiting for, as text for users."""
         self.excused_s = now.boot_s
-        """When it last waited for something for which any other computer would have to wait too."""
+        """The boot clock time at which the election was last blocked by something that would block any other
+        candidate too.
+        """
         self.failures = 0
         self._urgent = False
         self._seen = NOWHERE
-        """The place of the charter by which the ballot was chosen: whoever showed it may be slow to answer again."""
+        """The version of the configuration seen in the pre-vote.
+
+        The node that reported it may be slow to respond again.
+        """
         self._answers: dict[NodeId, tuple[PenPromise, float]] = {}
         self._begin(None, now)
 
@@ -80,15 +90,23 @@ class Asking:
         self._begin(None, now, self._config.ask_s * (1 + 2 * self._setting.rng.random()))
 
     def answered(self, peer: NodeId, promise: PenPromise, now: Instant) -> None:
+        """Record a voter's response, if it belongs to the current attempt."""
         if promise.attempt == self._attempt and self.grant is None:
             self._answers[peer] = (promise, now.boot_s)
 
     def hurry(self, now: Instant) -> None:
-        """Somebody came, or laid the pen down."""
+        """Make the next round of `Prepare` messages due at once, as when a node appears or the primary steps
+        down.
+        """
         self.next_s, self._all_asked_s = now.boot_s, NEVER
 
     def advance(self, service: Service, now: Instant, *, urgent: bool, runs: bool) -> None:
-        """Go on until there is a `grant`. `runs`: the program does, from before."""
+        """Send the messages that are due and evaluate the responses. Sets `result` when the election is won.
+
+        Args:
+            urgent: Whether a local program needs the primary lease.
+            runs: Whether the program is still running from an earlier lease.
+        """
         if urgent and not self._urgent:
             self.began_s = self.excused_s = self.next_s = now.boot_s
         self._urgent = urgent
@@ -116,7 +134,7 @@ class Asking:
         )
         here = [node for node in entitled(self._setting, service.id) if node != self._setting.me]
         if self.ballot is None and now.boot_s - self._all_asked_s >= config.give_up_s:
-            # The seats may be others than this computer thinks.
+            # This node's configuration may be stale, so ask every eligible node.
             self._all_asked_s, self._asked = now.boot_s, here
         if self.ballot is not None:
             self._seat.ask(self.ballot, now)
@@ -144,7 +162,8 @@ class Asking:
             and holder is not None
             and (holder.promised, holder.bound_to) == (promised, promised.node)
         ):
-            del found[promised.node]  # It said that before it laid the pen down, and may say no more.
+            # The primary sent this before it stepped down, and may not respond again.
+            del found[promised.node]
         return found | {self._setting.me: self._seat.standing(self._awake_s, now)}
 
     def _judge(self, service: Service, runs: bool, now: Instant) -> None:
@@ -197,7 +216,7 @@ class Asking:
         runs: bool,
         now: Instant,
     ) -> str:
-        """Why no computer on this side could get the pen now."""
+        """Return why no node on this side of a partition could become primary now, or "" if one could."""
         setting = self._setting
         for node, one in standings.items() if self.ballot is None else ():
             if node != setting.me and one.bound_to == node:
@@ -218,9 +237,10 @@ class Asking:
         setting, config, waited_s = self._setting, self._config, now.boot_s - self._since_s
         here = entitled(setting, self._seat.service)
         if charter is not None:
-            # Who has handed over and may be asleep by now is not waited for; a holder's lease is, by the seats.
+            # Do not wait for a node that has handed over and may be asleep. The voters already wait for a
+            # primary's lease.
             here = [node for node in here if node in charter.voting or not is_going(setting, node)]
-        # Whoever else answers may know that this computer's disk, or another's, is an old one.
+        # Any further response may reveal that this node or another was restored from an old disk.
         patience_s = config.beat_s if self._seat.heard_s == NEVER else config.ask_s
         if waited_s + GRAIN_S < patience_s and any(
             node in here and node not in self._answers for node in self._asked
@@ -246,12 +266,16 @@ class Asking:
         return has_state or all(node in sound for node in charter.seating.voters)
 
     def continues(self, grant: Grant) -> bool:
-        """Whether nobody but this computer has written since it held the pen: a program that still runs may go on."""
+        """Return whether no other node has written since this node was primary, so its program may keep
+        running.
+        """
         ballot = self._seat.contents.position.ballot
         return ballot.node == self._setting.me and grant.standing.contents.position.ballot == ballot
 
     def take(self, grant: Grant, now: Instant) -> None:
-        """The next step from the grant to `held`."""
+        """Take the next step toward becoming primary: save a branch, fetch the state, or start the new
+        ballot.
+        """
         seat, wanted = self._seat, grant.standing.contents.position
         if seat.busy or not seat.fenced:
             return

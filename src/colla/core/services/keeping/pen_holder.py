@@ -1,9 +1,11 @@
-"""What the pen's holder does: it beats, reckons what is confirmed and for how long it may answer, and changes the seats.
+"""The primary of a volume: lease renewal, the confirmed position, the output gate, and reconfiguration.
 
-A change of who votes takes two charters: one with the old and the new seating, and, when enough of both have accepted that and the
-new seats have all that was written before, one with the new seating alone.
+Changing the voters takes two configurations, as in Raft's joint consensus. The first holds both the old and
+the new voter set. The second holds only the new set, and is issued when a quorum of both sets has accepted
+the first and the new voters have all earlier writes.
 
-Invariants: no change begins before enough have accepted the charter before it under this ballot; what is confirmed never shrinks.
+Invariants: no reconfiguration begins before a quorum has accepted the previous configuration under this
+ballot, and the confirmed position never decreases.
 """
 
 from __future__ import annotations
@@ -37,8 +39,10 @@ from colla.model.service import Service
 
 
 class Peer(msgspec.Struct):
-    """Another computer as the holder knows it. `echoed_s`: when the newest beat that it echoed was sent. Since `behind_s` it
-    has lacked the segment `owed`.
+    """What the primary knows about one other node. Times are in seconds of the boot clock.
+
+    `acked_s` is the send time of the latest lease renewal that the node acknowledged. The node has lacked
+    `missing_segment` since `behind_since_s`.
     """
 
     heard_s: float
@@ -53,7 +57,10 @@ class Peer(msgspec.Struct):
 
 
 class Writing:
-    """One reign of this computer, whose seat holds the pen of `charter` already."""
+    """The state of this node as a volume's primary, for one ballot.
+
+    The local volume replica must already be primary for the ballot of `configuration`.
+    """
 
     def __init__(self, setting: Setting, seat: Seat, charter: Charter, now: Instant) -> None:
         self._setting = setting
@@ -65,45 +72,51 @@ class Writing:
         self.confirmed = -1
         self.began_s = self.leased_s = self._beaten_s = self._changed_s = now.boot_s
         self._changed_at = self.number
-        """What was written when the charter was given out."""
+        """The last segment that had been written when the current configuration was issued."""
         self._proposed_s = inf
         """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
         self._peers: dict[NodeId, Peer] = {}
         self._fed: tuple[NodeId, ...] = ()
         self._along: list[NodeId] = []
-        """Who kept up when the last answer left."""
+        """The standbys that were caught up when the last response was sent."""
         self._woke = (NEVER, NEVER)
-        """When this computer last came back from standing still, and until when it waits for news because of that."""
+        """When this node last resumed from a sleep or stall, and until when it waits for acknowledgments
+        because of that.
+        """
         self._invited: NodeId | None = None
         self.heir: NodeId | None = None
-        """Who is to get the pen, and therefore a copy."""
+        """The node that will become primary next, and therefore needs a volume replica."""
         self.settled = False
-        """Whether the seats are as they should be."""
+        """Whether the configuration matches the desired placement."""
         self._beat_s = now.boot_s
         self.stirred = True
-        """Whether something has happened that may bear on who should have seats."""
+        """Whether something has changed that may affect the placement of volume replicas."""
         for node in charter.listed:
             self.meet(node, now)
 
     @property
     def number(self) -> int:
-        """The last segment in this computer's own log."""
+        """The number of the last segment in this node's own log."""
         return self._reign.number
 
-    # What it hears.
+    # Event handlers.
 
     def meet(self, node: NodeId, now: Instant) -> None:
-        """Beat that computer too; if it is not listed, until it knows that."""
+        """Start sending lease renewals to the node.
+
+        An unlisted node gets them until it knows the configuration.
+        """
         room = len(self._peers) < 2 * LISTED_MAX or node in self.charter.listed
         if node != self._setting.me and node not in self._peers and room:
             self._peers[node] = Peer(now.boot_s, behind_s=now.boot_s)
             self.hurry(now)
 
     def hurry(self, now: Instant) -> None:
-        """Beat at once."""
+        """Make the next lease renewal due at once."""
         self._beat_s = now.boot_s
 
     def echoed(self, node: NodeId, echo: PenEcho, now: Instant) -> None:
+        """Record a node's acknowledgment of a lease renewal, unless it is stale or for another ballot."""
         peer, sent_s = self._peers.get(node), self.began_s + echo.sent_ms / 1000
         if peer is None or echo.lot != self.ballot.lot or not peer.echoed_s <= sent_s <= now.boot_s:
             return
@@ -114,7 +127,7 @@ class Writing:
         peer.heard_s, peer.echoed_s = now.boot_s, sent_s
 
     def kept(self, node: NodeId, number: int, now: Instant) -> None:
-        """A seat has the segments of this ballot up to that one."""
+        """Record that the node has stored this ballot's segments up to `number`."""
         if node == self._setting.me:
             self._reign = replace(self._reign, number=max(number, self.number))
             self._seat.contents = replace(self._seat.contents, position=Position(self.ballot, self.number))
@@ -128,8 +141,11 @@ class Writing:
                 peer.owed, peer.behind_s = self.number, now.boot_s
 
     def answered(self, answers: int, now: Instant) -> bool:
-        """Returns whether these are the first answers of the reign, or the first since a seat fell behind. Disks should know of
-        those at once: they decide whether a person is told, should this state become a branch.
+        """Count responses that acknowledged writes to clients, and return whether the count is urgent.
+
+        The count is urgent for the ballot's first responses, and for the first after a standby fell behind.
+        It is then persisted and sent at once, because it decides whether users are notified if this state
+        becomes a branch.
         """
         along = [node for node in self._fed if self.is_warm(node, now)]
         first = not self._reign.answers or any(node not in along for node in self._along)
@@ -141,17 +157,25 @@ class Writing:
             self._seat.note(self._news(now), now, at_once=True)
         return first
 
-    # What it does.
+    # Periodic work.
 
     def advance(
         self, service: Service, unwilling: Callable[[], str], leaving: bool, busy: bool, now: Instant
     ) -> float:
-        """Returns when to look again at the latest. `unwilling`, `leaving`: as other seats echo it. `busy`: with a program."""
+        """Reconfigure, renew the lease and update the standbys as needed.
+
+        Args:
+            storage_refusal: Returns why this node does not want to store the volume, or "".
+            leaving: Whether this node is about to stop.
+            busy: Whether this node has a replica of the program.
+        Returns:
+            The boot clock time, in seconds, by which to call this method again.
+        """
         config, gap_s = self._config, now.boot_s - self._beaten_s
         if gap_s > config.lease_s:
             self._woke = (now.boot_s, now.boot_s + min(gap_s, config.gather_s))
             for peer in self._peers.values():
-                # Nobody was asked meanwhile, so nobody was silent.
+                # No renewals were sent during the gap, so it does not count as the peer's silence.
                 peer.heard_s = min(now.boot_s, peer.heard_s + gap_s)
         if self.charter.before is not None:
             self._end_change(now)
@@ -207,17 +231,17 @@ class Writing:
         self._setting.outbox.put(FeedSeats(self._seat.service, self.ballot, fed))
         for node, peer in self._peers.items():
             if node not in fed:
-                # It may come back with another disk.
+                # The node may return with a different disk.
                 peer.kept, peer.behind_s = -1, min(peer.behind_s, now.boot_s)
 
     def lay(self, now: Instant) -> None:
-        """Tell the seats that the door is closed for good."""
+        """Tell all peers that this primary has permanently stopped serving under its ballot."""
         self._seat.laid(self.ballot)
         self._seat.note(self._news(now), now, at_once=True)
         for node in filter(self._is_here, self._peers):
             self._setting.outbox.send(node, PenLaid(self._seat.service, self.ballot), unbarriered=True)
 
-    # The seats.
+    # Reconfiguration.
 
     def _accepted(self, revision: int) -> list[NodeId]:
         nodes = [node for node, peer in self._peers.items() if peer.revision >= revision]
@@ -230,19 +254,23 @@ class Writing:
 
     @property
     def is_agreed(self) -> bool:
-        """Whether no change is under way, and enough know that."""
+        """Whether no reconfiguration is in progress and a quorum has accepted the current configuration."""
         return self.charter.before is None and self.is_accepted
 
     @property
     def has_become_consistent(self) -> bool:
-        """Then a new ballot is due, so that what is written from now on outweighs whatever a stray seat may write alone."""
+        """Whether the volume has switched to `consistent` mode during this ballot.
+
+        The primary then needs a new ballot, so that later writes outweigh anything that an isolated volume
+        replica writes alone.
+        """
         return not self._reign.consistent and self.charter.consistent and self.is_agreed
 
     def _kept(self) -> dict[NodeId, int]:
         return {node: peer.kept for node, peer in self._peers.items()} | {self._setting.me: self.number}
 
     def is_warm(self, node: NodeId, now: Instant) -> bool:
-        """Whether that seat answers, and has all but the last moments."""
+        """Return whether the node is responding and lags behind the primary by less than `lag_max_s`."""
         peer = self._peers.get(node)
         if peer is None or peer.kept < 0 or now.boot_s - peer.heard_s > self._config.lease_s:
             return False
@@ -272,7 +300,7 @@ class Writing:
             for node, peer in self._peers.items()
             if node in new.voting
         )
-        # A change that an earlier holder began may have been ended by it, unknown to this one.
+        # An earlier primary may have completed a reconfiguration that it began, without this node knowing.
         harmless = charter.revision > 0 or not charter.consistent
         if (
             failing
@@ -295,7 +323,7 @@ class Writing:
         ]
         awaited = sum(now.boot_s - self._peers[node].heard_s < config.replace_s for node in away)
         quick = self._seat.contents.size_bytes <= config.quick_copy_bytes
-        # Both sides of a cut may write while writes are available: only one of them may make them consistent.
+        # In `available` mode, both sides of a partition may write, but only one may switch to `consistent`.
         most = 2 * sum(one.warm for one in here) > min(service.seats, len(charter.keeping))
         writes = service.writes if most or charter.consistent else charter.seating.writes
         # A primary that is drained or paused votes until its successor has taken over. Otherwise the
@@ -331,7 +359,8 @@ class Writing:
         The failure detector takes seconds to notice a dead node, so being listed as online is not enough.
         """
         charter = self.charter
-        # Without a lease no change can end, and one that has begun makes the next election need more voters.
+        # A reconfiguration cannot finish without a lease, and an unfinished one makes the next election need
+        # more voters.
         if self._lease_from_s() + self._config.lease_s <= now.boot_s:
             self._proposed_s = inf
             return
@@ -382,21 +411,21 @@ class Writing:
             and now_seated.witness is not None
             and node in now_seated.voters
         ):
-            return True  # Every write waits for it.
+            return True  # With a witness, every write waits for this voter.
         return now.boot_s - peer.heard_s >= self._config.vote_s
 
-    # The door.
+    # The output gate.
 
     def _lease_from_s(self) -> float:
         echoed_s = {node: peer.echoed_s for node, peer in self._peers.items() if peer.revision >= 0}
         return rules.lease_from_s(self.charter, echoed_s | {self._setting.me: self._beaten_s})
 
     def door(self, service: Service, now: Instant) -> Door:
-        """Reckon anew what is confirmed, and until when the program may answer."""
+        """Update the confirmed segment and the lease expiry, and return the resulting output gate state."""
         kept = self._kept()
         warm = [kept[node] for node in self._fed if self.is_warm(node, now)]
         if rules.are_enough(self.charter, self._accepted(0)):
-            # Also where this computer alone would be enough, a second disk is waited for while one keeps up.
+            # Even if this node alone is a quorum, wait for a second disk as long as a standby keeps up.
             stored = min(rules.stored_number(self.charter, kept), self.number, max(warm, default=self.number))
             self.confirmed = max(self.confirmed, stored)
         until_s, closed = max(0.0, self._lease_from_s() + self._config.lease_s), ""
@@ -418,7 +447,11 @@ class Writing:
         return Door(self.ballot, self.confirmed, until_s, closed, alone=alone)
 
     def _is_drowsy(self, now: Instant) -> bool:
-        """Where no lease says so, only the seats can tell that nobody took the pen while this computer stood still."""
+        """Return whether this node has just woken up and must first hear from its peers before it serves.
+
+        In `available` mode no lease protects the primary, so only the peers can tell that no other node took
+        over.
+        """
         woke_s, until_s = self._woke
         if now.boot_s >= until_s or self.charter.consistent:
             return False
@@ -426,6 +459,7 @@ class Writing:
         return bool(unheard) and (len(unheard) == len(self._peers) or any(map(self._is_here, unheard)))
 
     def lags(self, now: Instant) -> tuple[Lag, ...]:
+        """Return the replication lag of every other node that stores the volume."""
         keeping = self.charter.keeping
         return tuple(
             Lag(

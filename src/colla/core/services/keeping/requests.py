@@ -1,4 +1,4 @@
-"""What people, and the node around the core, ask about a service's data."""
+"""The requests about volumes that users and the node's runtime send to the core."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ from colla.model.ids import NodeId, ServiceId
 
 
 class DescribeData(Request, frozen=True):
-    """How the data stand; on any computer, also of an eliminated service. Answer: `DataStatus`, as soon as all who are here
-    have told, or after two seconds.
+    """A request for a volume's status. It works on any node, even for a removed service.
+
+    Response: `VolumeStatus`, as soon as all online nodes have replied, or after two seconds.
     """
 
     service: ServiceId
 
 
 class TakeOver(Change, frozen=True):
-    """A person decides that the service goes on from what `node` has, without the other seats: a signed new epoch. What
-    those confirmed beyond it becomes a branch. Answered, and refused, like any other change of a service.
+    """A user's request to continue a volume from the data on `node`, without a quorum.
+
+    It writes a signed record with a new epoch. Newer writes that other volume replicas confirmed become a
+    branch. The response and the errors are those of any other change to a service.
     """
 
     service: ServiceId
@@ -24,8 +27,10 @@ class TakeOver(Change, frozen=True):
 
 
 class HoldProgram(Request, frozen=True):
-    """On the pen's holder: stop the program, keep the pen, and start none for `seconds` (0: it may start again), so that the
-    state can be replaced meanwhile. Answer: None, once no program runs. Refused with `no_primary` elsewhere.
+    """A request to the primary to stop the program for `seconds`, so that its data can be replaced.
+
+    The node stays primary. With `seconds` = 0, the program may start again. Response: None, once no program
+    is running. A node that is not the primary refuses with `no_primary`.
     """
 
     service: ServiceId
@@ -33,9 +38,10 @@ class HoldProgram(Request, frozen=True):
 
 
 class HandOverData(Request, frozen=True):
-    """This computer is about to go: stop the programs that keep data, and give pens and votes to others. Answer: None, when
-    that is done or nobody is here to take them. It takes none again until it has slept or started anew, or says that it
-    is not `leaving` after all.
+    """A request to stop all programs with volumes and hand this node's primary roles and votes to others.
+
+    Response: None, when the handover is done or no other node can take over. The node accepts no new roles
+    until it has slept or restarted, or the request is repeated with `leaving` = False.
     """
 
     leaving: bool = True

@@ -1,7 +1,10 @@
-"""The rules of the pen, one small function each, so that each can be left out on purpose and be missed. Pure.
+"""Quorum, lease and fencing rules for volumes, as pure functions.
 
-Sources: dynamic-linear voting (Jajodia and Mutchler, 1990), Raft's joint consensus (Ongaro, 2014), and a list of seats that is
-versioned beside the log (Schultz et al., "Design and Analysis of a Logless Dynamic Reconfiguration Protocol", 2021).
+Each rule is a separate function so that mutation tests can disable it.
+
+Sources: dynamic-linear voting (Jajodia and Mutchler, 1990), Raft's joint consensus (Ongaro, 2014), and a
+    configuration that is versioned outside the log (Schultz et al., "Design and Analysis of a Logless Dynamic
+    Reconfiguration Protocol", 2021).
 """
 
 from __future__ import annotations
@@ -20,21 +23,26 @@ from colla.model.service import Origin, Service
 
 
 def counts(setting: Setting, service: ServiceId, node: NodeId) -> bool:
-    """Whether the computer has any say about these data: its member is no guest, and the owner lets it run the service."""
+    """Return whether the node may store or vote on the volume: it is an allowed node and not a guest's."""
     role = setting.membership.role_of(node)
     return role is not None and role.lets_carry(AgentKind.REPOSITORY) and setting.entrusted(service, node)
 
 
 def may_found(origin: Origin, node: NodeId) -> bool:
-    """Birth: the first list of an epoch is made by the computer that a person's record names."""
+    """Return whether the node may create the epoch's first configuration, because the origin record
+    names it.
+    """
     return node == origin.first
 
 
 def unheard_before_birth(
     setting: Setting, service: Service, standings: Mapping[NodeId, Standing]
 ) -> list[NodeId]:
-    """Who has yet to say that it knows of no list. A first seat that has started anew since it was named, and has none, may have
-    made one and lost its disk: it must not begin again with empty folders.
+    """Return the nodes that must still confirm that they know no configuration before a volume is
+    bootstrapped.
+
+    If the bootstrap node has restarted since it was named and has no configuration, it may have created one
+    and then lost its disk. It must not start again with an empty volume.
     """
     entry, first = setting.presence.entry(service.origin.first), standings.get(service.origin.first)
     if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.charter):
@@ -44,49 +52,72 @@ def unheard_before_birth(
 
 
 def breaks_tie(seating: Seating, have: Collection[NodeId]) -> bool:
-    """Of two halves, that with the first seat counts."""
+    """Return whether `acks` includes the first voter, which decides a tie between two halves."""
     return seating.voters[0] in have
 
 
 def is_enough(seating: Seating, have: Collection[NodeId]) -> bool:
-    """More than half of those who vote, or the half that counts."""
+    """Return whether `acks` holds a majority of `voter_set`, or exactly half including the tie-breaker.
+
+    A witness counts as a voter. Other nodes in `acks` are ignored.
+
+    Source: dynamic-linear voting (Jajodia and Mutchler, 1990).
+    """
     twice, all_of_them = 2 * sum(node in have for node in seating.voting), len(seating.voting)
     return twice > all_of_them or (twice == all_of_them and breaks_tie(seating, have))
 
 
 def binding(charter: Charter) -> list[Seating]:
-    """Of whom enough are needed: while the seats change, of the old and of the new ones. For `available` writes, of nobody."""
+    """Return the voter sets that must each reach a quorum.
+
+    During a reconfiguration these are the new and the old set. A set in `available` mode needs no quorum.
+    """
     return [seating for seating in charter.seatings if seating.writes == "consistent"]
 
 
 def are_enough(charter: Charter, have: Collection[NodeId]) -> bool:
-    """Whether these can grant the pen, renew its lease, or accept a charter."""
+    """Return whether `acks` is a quorum of every required voter set in the configuration.
+
+    Such a quorum can elect a primary, renew its lease, or commit a configuration.
+    """
     return all(is_enough(seating, have) for seating in binding(charter))
 
 
 def newest_charter(standings: Iterable[Standing], epoch: int | None = None) -> Charter | None:
-    """The list by which is judged, whether or not enough have accepted it."""
+    """Return the newest configuration in the statuses, committed or not, or None if there is none.
+
+    If `epoch` is given, only configurations of that epoch are considered.
+    """
     charters = [one.charter for one in standings if one.charter and epoch in (None, one.charter.ballot.epoch)]
     return max(charters, key=lambda charter: charter.place, default=None)
 
 
 def newest_state(promises: Mapping[NodeId, Standing], me: NodeId) -> NodeId:
-    """Whose state a new holder takes over: it has all that was ever confirmed."""
+    """Return the node with the highest position, whose state has all confirmed writes. Ties go to `me`."""
     return max(promises, key=lambda node: (promises[node].contents.position, node == me))
 
 
 def is_fenced_off(ballot: PenBallot, promised: PenBallot) -> bool:
-    """The fence: a seat takes nothing of a ballot below its promise."""
+    """Return whether a voter that promised `promised` must reject messages of `ballot`, because it is
+    lower.
+    """
     return ballot < promised
 
 
 def is_bound(until_s: float, now_s: float) -> bool:
-    """A seat promises nobody else while the holder may still count on its echo."""
+    """Return whether the primary may still rely on a voter's lease, so that the voter must not promise to
+    others.
+    """
     return now_s < until_s
 
 
 def lease_from_s(charter: Charter, echoed_s: Mapping[NodeId, float]) -> float:
-    """When the newest beat was sent that enough seats have echoed."""
+    """Return the send time of the latest lease renewal that a quorum acknowledged, or -inf if there is none.
+
+    Args:
+        acked_s: For each node, the send time (boot clock, in seconds) of the latest renewal that it
+            acknowledged.
+    """
     for sent_s in sorted(echoed_s.values(), reverse=True):
         if are_enough(charter, [node for node, at_s in echoed_s.items() if at_s >= sent_s]):
             return sent_s
@@ -94,14 +125,23 @@ def lease_from_s(charter: Charter, echoed_s: Mapping[NodeId, float]) -> float:
 
 
 def is_stored(seating: Seating, have: Collection[NodeId]) -> bool:
-    """Whether what these keep is found by whoever gets the pen. Beside a witness any one voter may be all who tells."""
+    """Return whether a write stored on the nodes in `acks` is certain to be found by the next primary.
+
+    With a witness, all voters must store it, because any single voter plus the witness forms a quorum.
+    """
     if seating.witness is not None:
         return all(node in have for node in seating.voters)
     return is_enough(seating, have)
 
 
 def stored_number(charter: Charter, kept: Mapping[NodeId, int]) -> int:
-    """Up to which number the segments of this ballot cannot be lost any more; -1 while not even its beginning is safe."""
+    """Return the highest segment number of this ballot that can no longer be lost.
+
+    Args:
+        stored: The highest segment number that each node has stored.
+    Returns:
+        The segment number, or -1 if not even the ballot's initial state is durable.
+    """
     for number in sorted(kept.values(), reverse=True):
         have = [node for node, reached in kept.items() if reached >= number]
         if all(is_stored(seating, have) for seating in binding(charter)):
@@ -123,15 +163,22 @@ def viable_voter_set(proposed: Seating, responsive: Collection[NodeId]) -> Seati
 
 
 def may_stand_alone(seating: Seating, other: Seating, have: Collection[NodeId]) -> bool:
-    """Whether a change may end in `seating`, if these have all that was written before it began."""
+    """Return whether a joint configuration may be reduced to `voter_set`, dropping the set `other`.
+
+    Args:
+        acks: The nodes that have all writes from before the reconfiguration began.
+    """
     if seating.witness is not None and other.witness is not None:
-        # Nothing was confirmed without those who are voters in both.
+        # With a witness in both sets, every confirmed write is on the nodes that are voters in both.
         have = [*have, *other.voters]
     return is_stored(seating, have)
 
 
 def has_old_disk(node: NodeId, standing: Standing, marks: Iterable[Mark]) -> bool:
-    """Whether the seat has less than it was heard to have. It may have forgotten promises too: its vote does not count."""
+    """Return whether the voter has less than it was once known to have, as after a restore from an old disk.
+
+    Such a voter may have forgotten promises too, so its vote does not count.
+    """
     if standing.charter is None:
         return True
     accepted, kept = standing.charter.place, standing.contents.position
@@ -139,15 +186,20 @@ def has_old_disk(node: NodeId, standing: Standing, marks: Iterable[Mark]) -> boo
 
 
 def may_rejoin(charter: Charter, node: NodeId, *, leased: bool) -> bool:
-    """Whether a seat without any list may accept this one. If it votes there it has lost its disk, and perhaps a higher promise with
-    it: only a lease that others gave shows that this holder is still the one.
+    """Return whether a node without any stored configuration may accept this one.
+
+    If the node is a voter in it, the node has lost its disk, and perhaps a higher promise. It may then accept
+    only if the primary holds a lease from other voters (`leased`), which shows that the primary is still
+    current.
     """
     return leased or node not in charter.voting
 
 
 def is_made_good(charter: Charter, standings: Mapping[NodeId, Standing]) -> bool:
-    """Whether all who vote are here, and another has all that the last holder had before its data were damaged. Its promises are
-    whole, so nothing is to be waited for, even where nobody is enough without it.
+    """Return whether an election may count the vote of the last primary although its data were corrupted.
+
+    This holds if all voting nodes responded and another node has everything that the primary had. The
+    primary's promises are intact, so there is nothing to wait for, even if no quorum exists without it.
     """
     node = charter.ballot.node
     holder, counted = standings.get(node), sound(standings)
@@ -159,6 +211,6 @@ def is_made_good(charter: Charter, standings: Mapping[NodeId, Standing]) -> bool
 
 
 def sound(standings: Mapping[NodeId, Standing]) -> list[NodeId]:
-    """Those whose votes count, by all that any of them has heard."""
+    """Return the nodes whose votes count, because no node's watermarks show that they have a stale disk."""
     marks = [mark for standing in standings.values() for mark in standing.marks]
     return [node for node, standing in standings.items() if not has_old_disk(node, standing, marks)]

@@ -1,7 +1,8 @@
-"""This computer's seat of one service: what it has promised, whom it follows, and the one thing at a time that its disk does.
+"""This node's volume replica as a voter: its promises, its primary, and its one pending storage operation.
 
-Invariants: a promise is on the disk, and the seat fenced, before anybody is told of it; a charter is on the disk before it is echoed;
-a state's line is on the disk before that state; what would be lost by following is put aside first.
+Invariants: a promise is durable, and the volume replica fenced, before the promise is sent. A configuration
+is durable before it is acknowledged. A state's lineage is durable before the state itself. Data that
+replication would overwrite are first saved as a branch.
 """
 
 from __future__ import annotations
@@ -43,8 +44,11 @@ CELL_PREFIX = "pen/"
 
 
 class PenCell(msgspec.Struct, frozen=True, array_like=True):
-    """What is on the disk of a seat beside its data. `lines`: of the state that it has, and of that which it is getting.
-    `dismissed_ms`, `binned_ms`: since when it is fed no more, being spare or without room, and since when nobody wants them (Unix time).
+    """The voter's durable metadata, which is stored apart from the volume's data.
+
+    `lineages` describes the current state and the state that is being received. `dismissed_ms` is when
+    replication to this node ended because it was surplus or had no space, and `trashed_ms` is when the volume
+    stopped being needed. Both are Unix time in milliseconds, or 0.
     """
 
     promised: PenBallot = NO_PEN
@@ -56,7 +60,10 @@ class PenCell(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Seat:
-    """`changed` is told whenever the disk has done something."""
+    """This node's volume replica of one service, acting as a Paxos acceptor and as a standby.
+
+    `on_changed` is called whenever a storage operation or a metadata write has finished.
+    """
 
     def __init__(
         self,
@@ -74,13 +81,14 @@ class Seat:
         self._stored_s = NEVER
         self.contents = SeatContents()
         self.surveyed = False
-        """Whether the disk has told its contents in this start."""
+        """Whether storage has reported the contents since the core started."""
         self.fenced = False
-        """Whether `contents` are exact, and stay so."""
+        """Whether the volume replica is fenced, so that `contents` is exact and will not change."""
         self.follows = False
         self._doing: int | None = None
         self._trouble, self._trouble_s = "", NEVER
-        # Whom it echoed before this start is forgotten, but it cannot have been anybody else.
+        # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
+        # node.
         self._lease = (cell.promised.node, now.boot_s + self._config.start_bound_s)
         self._asked, self._asked_s = NO_PEN, NEVER
         self._objected = self._laid = NO_PEN
@@ -88,19 +96,24 @@ class Seat:
         self._beat: PenBeat | None = None
         self._echoed: PenEcho | None = None
         self.heard_s = NEVER
-        """When a holder was last heard of, this computer too."""
+        """The boot clock time of the last lease renewal from any primary, including this node."""
         self.fence()
 
-    # The disk.
+    # Storage.
 
     @property
     def busy(self) -> bool:
+        """Whether a storage operation is in progress."""
         return self._doing is not None
 
     def do(
         self, effect: Callable[[ServiceId, int], SeatEffect], then: Callable[[str, Instant], None]
     ) -> None:
-        """`then` is told why it failed, or an empty text; nothing, if the seat was fenced anew meanwhile."""
+        """Start the storage operation that `effect` builds from a service id and an effect id.
+
+        `then` is called with the failure reason, or with "" on success. It is not called if the volume
+        replica was fenced again in the meantime.
+        """
 
         def ended(outcome: Outcome, now: Instant) -> None:
             if outcome.id != self._doing:
@@ -115,7 +128,7 @@ class Seat:
         self._setting.outbox.put(effect(self.service, self._doing))
 
     def fence(self) -> None:
-        """Take nothing more from anybody; who was promised last may read."""
+        """Stop accepting writes from any node, and let the last promised node read the state."""
 
         def done(why: str, now: Instant) -> None:
             self.fenced = not why
@@ -125,15 +138,19 @@ class Seat:
         self.do(partial(FenceSeat, reader=self.cell.promised.node), done)
 
     def failed(self, why: str, now: Instant) -> None:
-        """Unless `why` is empty, the disk is left alone for a while."""
+        """Record a storage failure, which suspends use of the volume replica for a while.
+
+        An empty `why` is ignored.
+        """
         if why:
             self._trouble, self._trouble_s = why[:SENTENCE_CHARS_MAX], now.boot_s
 
     def trouble(self, now: Instant) -> str:
+        """Return the reason of the last storage failure while its backoff lasts, and otherwise ""."""
         return self._trouble if now.boot_s - self._trouble_s < self._config.trouble_s else ""
 
     def store(self, cell: PenCell, now: Instant) -> None:
-        """Whatever is put into the outbox from now on waits until this is on the disk."""
+        """Set the voter's metadata and persist it if it changed. Later effects wait until it is durable."""
 
         def done(outcome: Outcome, now: Instant) -> None:
             self.durable = cell
@@ -145,14 +162,14 @@ class Seat:
             write = StoreCell(CELL_PREFIX + self.service.hex(), msgspec.msgpack.encode(cell))
             self._setting.outbox.persist(write, then=done)
 
-    # What it has.
+    # The stored state.
 
     def _line_of(self, ballot: PenBallot) -> Line:
         return next((line for line in self.cell.lines if line[-1].ballot == ballot), ())
 
     @property
     def line(self) -> Line:
-        """That of the state which it has."""
+        """The lineage of the state that the local volume replica currently has."""
         at = self.contents.position
         if at == NOWHERE:
             return ()
@@ -160,17 +177,20 @@ class Seat:
         return (*ancestors, replace(last, number=at.number))
 
     def expect(self, line: Line) -> None:
-        """The fenced seat is about to get this state. To be stored before it does."""
+        """Add the lineage of a state that the fenced volume replica is about to receive.
+
+        The caller must call `store` before the state arrives.
+        """
         lines = {one[-1].ballot: one[-REIGNS_MAX:] for one in (self.line, line) if one}
         self.cell = replace(self.cell, lines=tuple(lines.values()))
 
     def revision(self, ballot: PenBallot) -> int:
-        """Which charter of this ballot is on the disk; -1 for none."""
+        """Return the revision of the durable configuration if it belongs to `ballot`, and otherwise -1."""
         charter = self.durable.charter
         return charter.revision if charter is not None and charter.ballot == ballot else -1
 
     def mark(self, heard: Iterable[Mark]) -> None:
-        """Remember the most that was heard of those who vote."""
+        """Merge the observed progress of voting nodes into the watermarks, keeping the highest values."""
         most = {node: Mark(node) for node in self.cell.charter.voting} if self.cell.charter else {}
         keeping = (
             [node for one in self.cell.charter.seatings for node in one.voters] if self.cell.charter else []
@@ -182,7 +202,11 @@ class Seat:
         self.cell = replace(self.cell, marks=tuple(most.values()))
 
     def note(self, beat: PenBeat, now: Instant, *, at_once: bool = False) -> None:
-        """Keep what a beat of the accepted ballot counts. It reaches the disk now and then; at once if the first answer left."""
+        """Record the voter progress and response counts from a lease renewal of the accepted ballot.
+
+        They are persisted periodically, or immediately if `at_once` is true or the ballot's first response
+        was sent.
+        """
         charter, reign, ballot = self.cell.charter, beat.reign, beat.reign.ballot
         known = self._line_of(ballot)
         if charter is None or not known:
@@ -199,22 +223,30 @@ class Seat:
             self.store(self.cell, now)
 
     def standing(self, awake_s: float, now: Instant) -> Standing:
-        """`awake_s`: when this computer started or woke."""
+        """Return the status that this voter reports to other nodes.
+
+        Args:
+            awake_s: The boot clock time at which this node started or last woke up.
+        """
         cell, bound_to = self.cell, self.leased_to(now)
         if bound_to is None and now.boot_s - self._asked_s < self._config.courtesy_s:
             bound_to = self._asked.node
         current = self.heard_s >= awake_s or now.boot_s - awake_s >= self._config.gather_s
         return Standing(cell.promised, cell.charter, self.contents, self.line, cell.marks, bound_to, current)
 
-    # Promising.
+    # Promises.
 
     def leased_to(self, now: Instant) -> NodeId | None:
-        """The other computer that may still answer people on the strength of this seat's echo."""
+        """Return the other node that may still be serving on a lease that this voter acknowledged, or
+        None.
+        """
         node, until_s = self._lease
         return node if node and node != self._setting.me and rules.is_bound(until_s, now.boot_s) else None
 
     def ask(self, ballot: PenBallot, now: Instant) -> None:
-        """Promise this ballot, if that may be."""
+        """Promise the ballot, unless it is too low, has been given up, or another node's lease is still
+        valid.
+        """
         if (
             ballot >= self.cell.promised
             and ballot != self._laid
@@ -230,25 +262,25 @@ class Seat:
             self.fence()
 
     def laid(self, ballot: PenBallot) -> None:
-        """Its holder has laid this pen down."""
+        """Release the lease of `ballot`, because its primary has stepped down."""
         if ballot == self.cell.promised:
             self._laid, self._lease, self._asked_s = ballot, (ballot.node, NEVER), NEVER
 
     @property
     def is_laid(self) -> bool:
-        """Whether the pen that it promised last is known to be held no more."""
+        """Whether the primary of the last promised ballot is known to have stepped down."""
         return self._laid == self.cell.promised
 
-    # Following.
+    # Replication.
 
     @property
     def complaint(self) -> str:
-        """Why it asks the holder to be replaced, if it does."""
+        """Why this node has asked the primary to replace it, or "" if it has not."""
         listed = self.cell.charter is not None and self._setting.me in self.cell.charter.keeping
         return self._echoed.trouble if listed and self._beat and self._echoed else ""
 
     def refuses(self, ballot: PenBallot) -> bool:
-        """Whether a beat of this ballot comes too late. Its sender is told."""
+        """Send a `Nack` and return True if `ballot` is lower than this voter's promise."""
         if not rules.is_fenced_off(ballot, self.cell.promised):
             return False
         charter = self.cell.charter
@@ -257,7 +289,7 @@ class Seat:
         return True
 
     def hear(self, beat: PenBeat, now: Instant) -> None:
-        """A beat that is not refused. `follow` does the rest."""
+        """Record a lease renewal that was not rejected, and extend the lease. `follow_primary` acts on it."""
         ballot = beat.reign.ballot
         self._promise(ballot, now)
         if self._beat is None or (beat.sent_ms, beat.revision) >= (self._beat.sent_ms, self._beat.revision):
@@ -266,7 +298,11 @@ class Seat:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 
     def follow(self, unwilling: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant) -> None:
-        """Do the next thing that the last beat asks for, and echo it. `unwilling` says why not so many bytes are kept here."""
+        """Take the next step that the latest lease renewal requires, and acknowledge the renewal.
+
+        Args:
+            storage_refusal: Given a size in bytes, returns why this node does not want to store it, or "".
+        """
         beat, me = self._beat, self._setting.me
         if beat is None:
             self._retire(now)
@@ -276,7 +312,7 @@ class Seat:
         trouble = self.trouble(now) or unwilling(beat.size_bytes)
         if charter is not None and charter.ballot == ballot:
             self.note(beat, now)
-            # A voter that wants to go serves until it is replaced.
+            # A voter that wants to leave keeps serving until it is replaced.
             votes = any(me in seating.voters for seating in charter.seatings)
             wanted = me in charter.keeping and (votes or not trouble)
             if self.follows and not wanted:
@@ -303,7 +339,9 @@ class Seat:
             self._setting.outbox.send(ballot.node, echo, unbarriered=True)
 
     def _retire(self, now: Instant) -> None:
-        """No beat comes to a seat that is needed no more: what it had left to do when it was interrupted, it does by itself."""
+        """Finish an interrupted removal from the configuration, because a removed node gets no more
+        renewals.
+        """
         charter = self.cell.charter
         if charter is None or self._setting.me in (*charter.keeping, self.cell.promised.node):
             return
@@ -312,7 +350,11 @@ class Seat:
             self._open(charter.ballot, False, False, now)
 
     def _accept(self, beat: PenBeat, now: Instant) -> bool:
-        """Take the beat's charter, if it is news. False while that cannot be judged, or if this seat's state should stay."""
+        """Accept the renewal's configuration if it is new.
+
+        Returns False if that cannot be decided yet, or if the local state should survive instead of the
+        primary's.
+        """
         ballot, charter, had, me = beat.reign.ballot, beat.charter, self.cell.charter, self._setting.me
         if charter is None or (had is not None and had.ballot == ballot and had.revision >= charter.revision):
             return True
@@ -322,7 +364,7 @@ class Seat:
             if not self.fenced or self.busy:
                 return False
             line = (*beat.ancestors, beat.reign)
-            # Who asked this seat for the pen has weighed its state already.
+            # A primary that asked this voter for a promise has already compared their states.
             stays = branches.was_passed_over if charter.consistent else branches.outweighs
             if self._asked != ballot and stays(self.line, line):
                 self.laid(ballot)
@@ -333,7 +375,7 @@ class Seat:
             self.expect(line)
         dismissed_ms = 0 if me in charter.keeping else self.cell.dismissed_ms
         self.cell = replace(self.cell, charter=charter, dismissed_ms=dismissed_ms)
-        # Nobody gets a vote before it has a charter: a voter without one has lost its disk.
+        # A node gets a vote only after it has a configuration, so a voter without one has lost its disk.
         self.mark([Mark(me, kept=Position(ballot, 0))] if had is None else [])
         self.note(beat, now)
         self.store(self.cell, now)
@@ -355,7 +397,10 @@ class Seat:
             self.store(replace(self.cell, dismissed_ms=now.wall_ms), now)
 
     def give_way(self, truth: Line, now: Instant) -> bool:
-        """Whether the fenced seat's state may be overwritten by that one. If not, it is being put aside."""
+        """Return whether the fenced local state may be overwritten by the state `winner`.
+
+        If it may not, start saving the local state as a branch.
+        """
         at = self.contents.position
         loss = None if truth and truth[-1].ballot == at.ballot else branches.loss(self.line, truth)
         if loss is None or at == self._aside or any(one.position == at for one in self.contents.branches):

@@ -1,7 +1,8 @@
-"""Which computers should have a service's seats, and which of them a vote. Pure; the pen's holder carries it out.
+"""Pure functions that choose which nodes store a volume and which of them vote. The primary applies the plan.
 
-Seats go to steady computers first, then to those that can run the program, that have a seat already, that are other members' and
-at other sites. A computer gets a copy first, and a vote when it has caught up. Who is gone loses its vote and keeps its copy.
+Stable nodes are preferred, then nodes that can run the program, nodes that already have a volume replica, and
+nodes of other members and at other sites. A new node starts as a non-voter and gets a vote when it has caught
+up. An offline node loses its vote but keeps its data.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ from colla.model.keeping import Writes
 from colla.model.service import Service
 
 CONSISTENT_FROM = 3
-"""With so many voters any one may die, and `consistent` writes go on."""
+"""The fewest voters with which `consistent` writes continue after any one voter fails."""
 
 
 class Prospect(msgspec.Struct, frozen=True):
-    """A computer that is here, or was a moment ago. `willing` to keep the data; `able` to run the program; `staying`: not
-    about to go; `known`: it has a charter of this holder; `warm`: and the data. `lot` decides among equals.
+    """A node that is online, or was a moment ago, and is considered for a volume replica.
+
+    It is `willing` if it accepts the data, `can_run` if it can run the program, and `staying` if it is not
+    about to leave. `has_configuration` means that it has a configuration from this primary, and `caught_up`
+    that it also has the data. `tie_break_hash` orders otherwise equal candidates.
     """
 
     node: NodeId
@@ -40,7 +44,11 @@ class Prospect(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The next charter. `invited` shall be the witness once it is known; `complete`: nobody is waited for."""
+    """The voters and non-voters of a volume's next configuration.
+
+    `invited` is a node that becomes the witness once it has a configuration. `complete` is true if the plan
+    waits for no node.
+    """
 
     seating: Seating
     copies: tuple[NodeId, ...]
@@ -49,7 +57,9 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def prospect(setting: Setting, service: Service, node: NodeId) -> Prospect | None:
-    """The computer by what it announced last; None if it may have no part in the service."""
+    """Return the node as a placement candidate, based on its last announcement, or None if it is not
+    eligible.
+    """
     entry, member = setting.presence.entry(node), setting.membership.owner_of(node)
     role = setting.membership.role_of(node)
     if entry is None or member is None or role is None:
@@ -69,12 +79,15 @@ def prospect(setting: Setting, service: Service, node: NodeId) -> Prospect | Non
 
 
 def prospects(setting: Setting, service: Service) -> list[Prospect]:
-    """All who are here and may have a part in it."""
+    """Return all online nodes that are eligible to store or vote on the service's volume."""
     return [one for node in setting.presence.present() if (one := prospect(setting, service, node))]
 
 
 def first_seat(here: Sequence[Prospect], me: NodeId) -> NodeId:
-    """Where the data of a new service begin. If nobody can keep them yet, somebody holds the empty seat until one can."""
+    """Return the node on which a new volume starts.
+
+    If no node can store data yet, one of them holds the empty volume until another can.
+    """
     best = max(
         here, key=lambda one: (one.willing, one.able, one.steady, one.node == me, one.lot), default=None
     )
@@ -82,13 +95,19 @@ def first_seat(here: Sequence[Prospect], me: NodeId) -> NodeId:
 
 
 def fitting_writes(here: Sequence[Prospect], seats: int) -> Writes:
-    """What a service gets whose owner says nothing."""
+    """Return the consistency mode for a volume whose owner specified none.
+
+    It is `consistent` if at least three stable nodes can be voters, and otherwise `available`.
+    """
     voters = min(seats, sum(one.willing and one.steady for one in here))
     return "consistent" if voters >= CONSISTENT_FROM else "available"
 
 
 def may_vote(one: Prospect, willing: Sequence[Prospect]) -> bool:
-    """Laptops hold copies without a vote, unless there is nothing but laptops."""
+    """Return whether the candidate may vote.
+
+    Unstable nodes, such as laptops, vote only if no node is stable.
+    """
     return one.steady or not any(other.steady for other in willing)
 
 
@@ -111,7 +130,7 @@ def plan(
     holder, now = charter.ballot.node, charter.seating
     willing = [one for one in here if one.willing]
     chosen = _choose(charter, willing, seats, awaited)
-    # Who is to be replaced votes on until its successor has caught up.
+    # A node that is being replaced keeps its vote until its successor has caught up.
     ready = [
         one
         for one in dict.fromkeys((*chosen, *willing))
